@@ -1347,8 +1347,11 @@ mod wrappers {
             LeaseTold { group: GroupId, id: RequestId, outcome: LeaseOutcome },
             LeaseRenew { group: GroupId, id: RequestId, leases: std::sync::Arc<[LeaseId]> },
             MembershipRefused { id: RequestId, error: ApiError },
+            /// Any message that was added after this path was replaced.
+            Later(Box<NewMessage>),
         }
         into {
+            NodeMessage::Later(message) => *message,
             NodeMessage::LeaseAsk { group, id, lease, renew } => {
                 NewMessage::Extension(LeaseMessage::Request { group, id, lease, renew }.encode())
             }
@@ -1379,6 +1382,7 @@ mod wrappers {
                 }
                 Err(_) => unreachable!("only `decode` sees foreign bytes, and it checks them"),
             },
+            message => NodeMessage::Later(Box::new(message)),
         }
     }
 
@@ -2004,6 +2008,8 @@ mod wrappers {
             NewEffect::Stop(reason) => Effect::Stop(reason),
             NewEffect::Report(event) => Effect::Tell(match event {
                 EngineEvent::DiskChanged(_)
+                | EngineEvent::LeaderTransferBegun { .. }
+                | EngineEvent::LeaderTransferPostponed { .. }
                 | EngineEvent::SnapshotTooLarge(_)
                 | EngineEvent::TransferFailed(..)
                 | EngineEvent::ClusterVersionRaised(_)

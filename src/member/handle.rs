@@ -287,7 +287,12 @@ impl NodeHandle {
         );
 
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
-        lock(&self.shared.frontend.metrics.recent).write_to(page, self.now());
+
+        let mut recent = lock(&self.shared.frontend.metrics.recent);
+        recent.write_to(page, self.now());
+        recent
+            .write_elections(page, self.now(), |group| self.shared.frontend.logger.keyspace(group));
+        drop(recent);
 
         let refusals =
             self.shared.streams.get().map(|streams| streams.refusals()).unwrap_or_default();

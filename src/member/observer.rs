@@ -81,6 +81,12 @@ fn report_event(shared: &Shared, event: Event) {
             is_deleted.then(|| shared.io.clock.now());
     }
 
+    if let Event::LeaderChanged { group, term, leader, .. } = event
+        && !leader.is_none()
+    {
+        lock(&shared.frontend.metrics.recent).leader_seen(shared.io.clock.now(), group, term);
+    }
+
     let metrics = &shared.frontend.metrics;
     let logger = &shared.frontend.logger;
     match event {

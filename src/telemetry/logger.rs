@@ -115,6 +115,19 @@ impl EventLogger {
                 "no leader: writes and linearizable reads wait until a quorum of the voters is up \
                  and connected"
             ),
+            Event::LeaderTransferBegun { group, to, reason } => tracing::info!(
+                keyspace = self.keyspace(*group),
+                reason = reason.description(),
+                "{} starts to transfer leadership to {to}",
+                self.node
+            ),
+            Event::LeaderTransferPostponed { group, to, for_ms, delay } => tracing::info!(
+                keyspace = self.keyspace(*group),
+                reason = delay.description(),
+                "postponed-for" = ?Duration::from_millis(*for_ms),
+                "{} postpones a transfer of leadership to {to}",
+                self.node
+            ),
             Event::ReplicasMoving { name, to, reason, is_done, remaining } => tracing::info!(
                 keyspace = name,
                 to = ids(&Vec::from_iter(to.iter().copied())),
@@ -303,12 +316,6 @@ impl EventLogger {
                          remove the sending member and add it again"
                     );
                 }
-            }
-            Note::TransferStarted { to } => {
-                tracing::info!(
-                    keyspace = self.keyspace(group),
-                    "{me} starts to transfer leadership to {to}"
-                );
             }
             Note::TransferAborted { to } => tracing::warn!(
                 keyspace = self.keyspace(group),

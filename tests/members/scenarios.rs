@@ -285,3 +285,26 @@ fn a_lease_ends_in_its_time() {
     assert!(cluster.member(id).core.is_quiesced(GROUP) && leases(&cluster) == 1);
     cluster.run_until("its end", 2_000, |cluster| leases(cluster) == 0);
 }
+
+#[test]
+fn a_dead_holders_lease_expires_although_the_preferred_leader_keeps_crashing() {
+    for ttl_seconds in [15, 120] {
+        let (mut cluster, flapping) = Cluster::led(3, 1, |_| {});
+        let stable = cluster.others(flapping)[0];
+        grant(&mut cluster, stable, ttl_seconds);
+        let granted_ms = cluster.now_ms();
+        let ttl_ms = 1_000 * ttl_seconds as u64;
+
+        while !cluster.view(stable, ROOT).leases().unwrap().is_empty() {
+            let age_ms = cluster.now_ms() - granted_ms;
+            assert!(age_ms < ttl_ms + 45_000, "a lease of {ttl_seconds} s lives after {age_ms} ms");
+
+            cluster.crash(flapping);
+            cluster.run(2_000);
+            cluster.start(flapping);
+            cluster.tell(flapping, Action::SetLeaderPriority(90));
+            cluster.run(12_000);
+        }
+        assert!(cluster.now_ms() - granted_ms >= ttl_ms);
+    }
+}

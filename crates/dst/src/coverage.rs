@@ -83,6 +83,8 @@ const MEMBER_EVENTS: &[&str] = &[
     "ClusterVersion",
     "KeyspaceMoves",
     "Leader",
+    "LeaderTransferBegun",
+    "LeaderTransferPostponed",
     "LostLeader",
     "MemberAdded",
     "MemberDemoted",

@@ -8,9 +8,13 @@ use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 const CHECK_PEER_URLS: &str = "check that the members can connect to each other's peer URLs. Each \
                                member logs why its connections fail";
 
+/// This many elections of one keyspace within ten minutes are more than a rolling restart causes.
+const ELECTIONS_FREQUENT: f64 = 5.0;
+
 pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     quorum(cluster, found);
     unreachable(cluster, found);
+    elections(cluster, found);
     for member in &cluster.responding {
         // A refusal is reported with its reason, and explains why the member has no leader.
         let refuses = |peer: &Member<'_>| {
@@ -93,6 +97,27 @@ fn quorum(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         format!("a majority of the voting members are running. {next}")
     };
     found.add("no-leader", "no member that responds has a leader", remedy);
+}
+
+fn elections(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    // A member that keeps restarting has seen the fewest.
+    let reports = cluster.responding.iter().map(|member| member.report);
+    let counts = reports.flat_map(|report| report.series("quorate_server_recent_elections"));
+    let Some(most) = counts.max_by(|a, b| a.value.total_cmp(&b.value)) else { return };
+
+    if most.value >= ELECTIONS_FREQUENT {
+        found.add(
+            "frequent-elections",
+            format!(
+                "keyspace {} has elected a leader {} times in the last ten minutes, and each \
+                 election restarts the TTLs of its leases",
+                printable(most.label("keyspace")),
+                most.value
+            ),
+            "look for a member that keeps restarting, or whose disk or network stalls. The members \
+             log each change of leader, and the reason for each transfer",
+        );
+    }
 }
 
 fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {

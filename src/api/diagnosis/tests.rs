@@ -200,6 +200,12 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "refusals: 4",
     ),
     (
+        "A member keeps crashing",
+        |all| all[1].export("quorate_server_recent_elections{keyspace=\"team\"} 5"),
+        "frequent-elections",
+        "keyspace team has elected a leader 5 times",
+    ),
+    (
         "A disk becomes slow",
         |all| all[1].export("quorate_disk_recent_fsyncs 90\nquorate_disk_recent_slow_fsyncs 9"),
         "slow-fsync",

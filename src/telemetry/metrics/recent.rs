@@ -3,8 +3,10 @@
 
 use super::{Page, Type};
 use quorate_engine::io::Mono;
-use quorate_kv::types::NodeId;
-use std::collections::BTreeMap;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::{GroupId, NodeId, Term};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The highest acceptable p99 of WAL fsync. A slower disk is reported, and otherwise treated alike.
@@ -13,6 +15,10 @@ pub const SLOW_FSYNC: Duration = Duration::from_millis(50);
 /// no longer needed. That is every 5 s, which leaves 10 s for slow syncs. A longer stall only clears
 /// the gauge until the next report.
 const DELETED_FILE_EXPIRY: Duration = Duration::from_secs(15);
+/// How long an election counts as recent.
+const ELECTION_EXPIRY: Duration = Duration::from_secs(600);
+/// Maximum number of recent elections that are kept, and counted, for one keyspace.
+const ELECTIONS_MAX: usize = 100;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Fsyncs {
@@ -28,11 +34,17 @@ pub struct Recent {
     /// When a deleted file was last reported, unless one has been restored since.
     pub file_deleted_at: Option<Mono>,
     clock_offsets: BTreeMap<NodeId, Duration>,
+    /// The terms in which this member has lately seen a leader, and since when.
+    elections: BTreeMap<GroupId, VecDeque<(Term, Mono)>>,
 }
 
 impl Recent {
     fn advance(&mut self, now: Mono) {
         let minute = Duration::from_nanos(now.0).as_secs() / 60;
+        if minute > self.minute {
+            self.expire_elections(now);
+        }
+
         for _ in (self.minute..minute).take(2) {
             self.previous = std::mem::take(&mut self.current);
         }
@@ -43,6 +55,46 @@ impl Recent {
         self.advance(now);
         self.current.all += 1;
         self.current.slow += u64::from(took > SLOW_FSYNC);
+    }
+
+    pub fn leader_seen(&mut self, now: Mono, group: GroupId, term: Term) {
+        let elections = self.elections.entry(group).or_default();
+
+        // A follower that was cut off sees the same leader again.
+        if elections.back().is_some_and(|(last, _)| *last == term) {
+            return;
+        }
+        if elections.len() == ELECTIONS_MAX {
+            elections.pop_front();
+        }
+        elections.push_back((term, now));
+    }
+
+    fn expire_elections(&mut self, now: Mono) {
+        self.elections.retain(|_, elections| {
+            elections.retain(|(_, at)| now.since(*at) < ELECTION_EXPIRY);
+            !elections.is_empty()
+        });
+    }
+
+    /// Writes the elections of the keyspace that has had the most. `name_of` returns a named keyspace's name.
+    pub fn write_elections(
+        &mut self,
+        page: &mut Page,
+        now: Mono,
+        name_of: impl Fn(GroupId) -> Option<String>,
+    ) {
+        self.expire_elections(now);
+        let counts = self.elections.iter().map(|(group, elections)| (*group, elections.len()));
+        let most = counts.max_by_key(|(group, count)| (*count, Reverse(*group)));
+        let (group, count) = most.unwrap_or((GroupId::ROOT, 0));
+
+        let name = "quorate_server_recent_elections";
+        let help = "Number of elections that this member has seen succeed in the last ten minutes, \
+                    in the keyspace with the most.";
+        let keyspace = name_of(group).unwrap_or_else(|| DEFAULT_KEYSPACE.to_string());
+        page.family(name, Type::Gauge, help);
+        page.value(name, &[("keyspace", &keyspace)], count as u64);
     }
 
     /// Records the part of `clock_apart` that the round trip cannot explain.
@@ -82,6 +134,24 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_election_counts_once_and_for_ten_minutes() {
+        let at = |seconds| Mono::default() + Duration::from_secs(seconds);
+        let mut recent = Recent::default();
+        recent.leader_seen(at(0), GroupId::ROOT, Term(2));
+        for (seconds, term) in [(10, 2), (20, 3), (30, 3), (40, 4)] {
+            recent.leader_seen(at(seconds), GroupId(7), Term(term));
+        }
+
+        let name_of = |group| (group != GroupId::ROOT).then(|| "team".to_string());
+        for (seconds, keyspace, count) in [(50, "team", 3), (610, "team", 2), (640, "default", 0)] {
+            let mut page = Page::new();
+            recent.write_elections(&mut page, at(seconds), name_of);
+            let line = format!("recent_elections{{keyspace=\"{keyspace}\"}} {count}\n");
+            assert!(page.finish().ends_with(&line), "at {seconds} s");
+        }
+    }
 
     #[test]
     fn a_slow_fsync_counts_for_one_to_two_minutes() {

@@ -107,6 +107,8 @@ rules! {
     "misplaced": "in a fault-free phase, each keyspace ends up with replicas on exactly the members that placement requires",
     "calm-election": "no member starts an election while the cluster is healthy, even if its connections are reset again and again",
     "leader-outranked": "in a fault-free phase, leadership moves to a voter with the highest priority",
+    "transfer-too-early": "a leader keeps the group while an operator's choice of it holds, and waits twice as long each time before it hands back to a member that keeps losing the leadership",
+    "transfer-too-late": "a leader puts off a transfer only for a reason that has occurred, and for no longer than that reason allows",
     "resent-too-early": "a command enters a log only in the term of its stamp, and is resent only once its proposer has applied a later term and seen every entry before",
     "lost-not-resent": "a follower that knows a command to be lost resends it at once, unless it lacks a leader or must hold writes back",
     "stop-drops-request": "a member that is asked to stop first waits for its proposals, if it reaches its peers",

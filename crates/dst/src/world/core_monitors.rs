@@ -28,6 +28,7 @@ impl<M: StateMachine> Live<M> {
     /// Records an action that the core is about to handle.
     pub(super) fn monitor_action(&mut self, action: &Action<M>) {
         self.follow_proposals(action);
+        self.follow_choices(action);
         let Monitors { discards, fetches, finalization, scrub, .. } = &mut self.monitors;
         let core = &self.member.core;
         let (mut now_ms, config) = (core.now_ms(), core.config());
@@ -110,6 +111,7 @@ impl<A: Application> World<A> {
         let now_ms = live.member.core.now_ms();
         let began_ms = std::mem::replace(&mut live.monitors.iteration_began_ms, now_ms);
         live.check_proposals(m, effects)?;
+        live.check_transfers(m, effects, began_ms)?;
         let mut has_led = live.monitors.leads_root;
         for effect in effects {
             let live = self.live(m);

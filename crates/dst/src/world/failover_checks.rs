@@ -1,9 +1,12 @@
-//! Checks what members do about changes of leader: their proposals, priorities and reset connections.
+//! Checks what members do about changes of leader: their proposals, transfers, priorities and reset
+//! connections.
 
 use super::live_member::Live;
 use crate::checkers::invariants::is_corrupted;
+use crate::checkers::monitors::transfers::Iteration;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
+use crate::plan::MS;
 use crate::rule;
 use crate::world::{Application, World};
 use bytes::Bytes;
@@ -12,15 +15,20 @@ use quorate_engine::codec::proposal::decode_header;
 use quorate_engine::codec::{Reader, command_batch};
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::effect::Effect;
+use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{EntryKind, Error, GroupId, MessageBody, NodeId, Term};
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::wal::Record;
+use std::collections::BTreeMap;
 
 /// With a smaller budget for waiting writes, a member may be unable to keep a proposal.
 const AMPLE_BYTES: usize = 4 << 20;
+
+/// A run waits for a postponed transfer that is due within this many election timeouts.
+const POSTPONED_ELECTIONS: u64 = 5;
 
 impl<M: StateMachine> Live<M> {
     pub(super) fn follow_proposals(&mut self, action: &Action<M>) {
@@ -108,6 +116,65 @@ impl<M: StateMachine> Live<M> {
     }
 }
 
+impl<M: StateMachine> Live<M> {
+    /// Records an operator's choice of a leader, if this member learns of one.
+    pub(super) fn follow_choices(&mut self, action: &Action<M>) {
+        let core = &self.member.core;
+        let transfers = &mut self.monitors.transfers;
+        match *action {
+            Action::Transfer { group, to, .. } => transfers.on_asked(core.now_ms(), group, to),
+            Action::Frame {
+                from,
+                incarnation,
+                message: NodeMessage::LeaderChosen { group, member },
+            } if core.admit(from, incarnation).is_ok() && core.soft(group).is_some() => {
+                transfers.on_chosen(core.now_ms(), group, member);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks the transfers of an iteration that began at `began_ms`.
+    pub(super) fn check_transfers(
+        &mut self,
+        m: usize,
+        effects: &[Effect<M>],
+        began_ms: u64,
+    ) -> Checked {
+        let core = &self.member.core;
+        let config = core.config();
+        let iteration = Iteration {
+            m,
+            node: config.node,
+            began_ms,
+            ended_ms: core.now_ms(),
+            healthy_ms: config.healthy_ms,
+            election_ms: config.election_ms(),
+            request_ms: config.request_ms(),
+        };
+
+        let transfers = &mut self.monitors.transfers;
+        for effect in effects {
+            match *effect {
+                Effect::Root(ref cluster) => {
+                    transfers.retain(|group| cluster.catalogue.is_on(group, config.node));
+                }
+                Effect::Report(Event::LeaderChanged { group, leader, .. }) => {
+                    transfers.on_leader(&iteration, group, leader);
+                }
+                Effect::Report(Event::LeaderTransferBegun { group, to, reason }) => {
+                    transfers.check_begun(&iteration, group, to, reason)?;
+                }
+                Effect::Report(Event::LeaderTransferPostponed { group, to, for_ms, delay }) => {
+                    transfers.check_postponed(&iteration, group, to, for_ms, delay)?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<A: Application> World<A> {
     /// Resets all connections, as a proxy might, if the run has that fault.
     pub(super) fn reset_all_connections(&mut self) -> Checked {
@@ -149,9 +216,30 @@ impl<A: Application> World<A> {
             && core.status(group).is_some_and(|it| it.conf.voters.iter().any(is_better))
     }
 
+    /// Returns for how much longer the group's leader has put off a transfer, or 0.
+    pub(super) fn postponement_ms(&self, group: GroupId) -> u64 {
+        let leader = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref());
+        leader.map_or(0, |live| {
+            let until_ms = live.monitors.transfers.postponed_until_ms(group);
+            until_ms.saturating_sub(live.member.core.now_ms())
+        })
+    }
+
+    /// Returns the earliest time at which each postponed transfer can begin, even by a fast clock.
+    pub(super) fn postponed_transfers(&self) -> BTreeMap<GroupId, u64> {
+        let remaining = self.groups().into_iter().map(|group| (group, self.postponement_ms(group)));
+        let postponed = remaining.filter(|(_, ms)| *ms > 0);
+        postponed.map(|(group, ms)| (group, self.now_us + ms * MS / 2)).collect()
+    }
+
     pub(super) fn check_priorities(&mut self) -> Checked {
-        let is_settled =
-            |world: &World<A>| !world.groups().iter().any(|it| world.is_outranked(*it));
+        // Wait for a postponed transfer only if it is due soon. `transfer-too-late` checks the others.
+        let is_settled = |world: &World<A>| {
+            let is_excused = |group| {
+                world.postponement_ms(group) > POSTPONED_ELECTIONS * world.plan.election_us() / MS
+            };
+            world.groups().into_iter().all(|group| !world.is_outranked(group) || is_excused(group))
+        };
         self.wait_for(
             rule!("leader-outranked"),
             "the voters of the highest priority to lead",

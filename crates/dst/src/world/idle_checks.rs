@@ -56,6 +56,7 @@ impl<A: Application> World<A> {
             placements.map(|(group, placement)| (group, placement.moves)).collect()
         };
         let moves_before = placements(self);
+        let due_us = self.postponed_transfers();
         let idle_ms = |world: &World<A>, m: usize| {
             let live = world.slots[m].live.as_ref();
             let is_healthy = !world.may_stay_damaged(m) && !world.is_removed(m);
@@ -93,6 +94,10 @@ impl<A: Application> World<A> {
         // time, so the balancer may move the group even now, and transfer its leadership.
         for terms in [&mut terms, &mut now] {
             terms.retain(|group, _| moves.get(group) == moves_before.get(group));
+        }
+        // Ignore the groups in which a postponed transfer may have become due.
+        for terms in [&mut terms, &mut now] {
+            terms.retain(|group, _| due_us.get(group).is_none_or(|due_us| *due_us > self.now_us));
         }
         // Leaders may change when a member that has just joined receives its share of the
         // keyspaces.

@@ -9,6 +9,7 @@ use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::cluster::state::ClusterState;
 use crate::repair::RepairEvent;
 use crate::types::placement::{Members, Reason};
+use crate::types::transfer::{TransferDelay, TransferReason};
 use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId, LogIndex, Member, NodeId, Term};
 use quorate_raft::types::message::SnapshotMeta;
@@ -42,6 +43,10 @@ pub enum Event {
         /// remaining voters are not a quorum.
         unreachable: Vec<NodeId>,
     },
+    /// This leader has begun to hand the group to the voter `to`.
+    LeaderTransferBegun { group: GroupId, to: NodeId, reason: TransferReason },
+    /// The voter `to` should lead the group, but this leader keeps it for another `for_ms`.
+    LeaderTransferPostponed { group: GroupId, to: NodeId, for_ms: u64, delay: TransferDelay },
     /// A member was added to the cluster.
     MemberAdded(Member),
     /// A member was removed from the cluster.
@@ -157,6 +162,8 @@ impl Event {
             Event::LeaderChanged { leader, .. } if leader.is_none() => "LostLeader",
             Event::LeaderChanged { .. } => "Leader",
             Event::NoLeader { .. } => "NoLeader",
+            Event::LeaderTransferBegun { .. } => "LeaderTransferBegun",
+            Event::LeaderTransferPostponed { .. } => "LeaderTransferPostponed",
             Event::MemberAdded(_) => "MemberAdded",
             Event::MemberRemoved(_) => "MemberRemoved",
             Event::MemberPromoted(_) => "MemberPromoted",

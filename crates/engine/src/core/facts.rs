@@ -141,9 +141,12 @@ impl Facts {
         match message {
             // These negotiate an upgrade, so they are sent before the cluster version rises.
             NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => is_supported(),
-            // Damage or a full disk may keep a member from applying the cluster version, and a
-            // candidacy is only a hint.
-            NodeMessage::Repair(_) | NodeMessage::Needed { .. } | NodeMessage::Candidacy(_)
+            // Damage or a full disk may keep a member from applying the cluster version, and the
+            // messages about who should lead are only hints.
+            NodeMessage::Repair(_)
+            | NodeMessage::Needed { .. }
+            | NodeMessage::Candidacy(_)
+            | NodeMessage::LeaderChosen { .. }
                 if needed > self.cluster.version =>
             {
                 is_supported() && needed <= self.config.upgrade.supported

@@ -104,6 +104,8 @@ pub struct PeerHashes {
     /// The replicas that differ from the majority, or all that were compared if there is none.
     pub(super) diverged: Box<[NodeId]>,
     diverged_at: LogIndex,
+    /// Whether a majority has decided on `diverged`.
+    is_decided: bool,
 }
 
 impl PeerHashes {
@@ -228,6 +230,26 @@ impl HashCheck {
         if group.leads() { &self.peers.diverged } else { &[] }
     }
 
+    /// Returns the replicas whose hash differs from that of a majority.
+    pub fn outvoted(&self, group: &GroupState) -> &[NodeId] {
+        if self.peers.is_decided { self.diverged(group) } else { &[] }
+    }
+
+    /// Returns the voters that have not reported to this leader yet, or whose hash differs from its own.
+    pub fn unchecked_voters(&self, facts: &Facts, group: &GroupState) -> Vec<NodeId> {
+        // A group quiesces only if its replicas match, and then exchanges no hashes.
+        if !facts.host.is_awake(group.id()) {
+            return Vec::new();
+        }
+
+        let differs = |other: &HashHistory| {
+            let both_have_hashes = self.history.newest.1 != 0 && other.newest.1 != 0;
+            both_have_hashes && self.history.compare(other).is_some_and(|(_, is_equal)| !is_equal)
+        };
+        let followers = group.conf.voters.iter().copied().filter(|id| *id != facts.node());
+        followers.filter(|id| self.peers.others.get(id).is_none_or(differs)).collect()
+    }
+
     /// Returns whether every present follower has reported this leader's applied index and hash.
     pub fn are_present_in_sync(&self, facts: &Facts, group: &GroupState) -> bool {
         let agrees = |id: &NodeId| {
@@ -309,6 +331,7 @@ impl HashCheck {
         // Without a majority, every replica is a suspect, and the alarm names none.
         let is_suspect = |id: &NodeId| mismatch.wrong.is_empty() || mismatch.wrong.contains(id);
         self.peers.diverged_at = mismatch.index;
+        self.peers.is_decided = !mismatch.wrong.is_empty();
         self.peers.diverged =
             mismatch.hashes.iter().map(|(id, _)| *id).filter(is_suspect).collect();
 

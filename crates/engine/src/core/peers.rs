@@ -15,8 +15,9 @@ struct Connection {
 pub struct Peers {
     connections: BTreeMap<NodeId, Connection>,
     supported_versions: BTreeMap<NodeId, ClusterVersion>,
-    /// For each member that was absent and has only just come back, the time of its first new message.
+    /// For each member that has been absent, the time of its first message since then.
     returned_ms: BTreeMap<NodeId, u64>,
+    just_returned: BTreeSet<NodeId>,
 }
 
 impl Peers {
@@ -61,16 +62,22 @@ impl Peers {
 
     pub fn on_return(&mut self, peer: NodeId, now_ms: u64) {
         self.returned_ms.insert(peer, now_ms);
+        self.just_returned.insert(peer);
+    }
+
+    /// Returns when the peer last came back, or 0 if it was never absent.
+    pub fn last_return_ms(&self, peer: NodeId) -> u64 {
+        self.returned_ms.get(&peer).copied().unwrap_or(0)
     }
 
     pub fn has_just_returned(&self, peer: NodeId) -> bool {
-        self.returned_ms.contains_key(&peer)
+        self.just_returned.contains(&peer)
     }
 
-    /// Forgets the returns that are `healthy_ms` old, and returns whether there were any.
+    /// Stops counting the returns that are `healthy_ms` old as recent, and returns whether there were any.
     pub fn forget_old_returns(&mut self, now_ms: u64, healthy_ms: u64) -> bool {
-        let before = self.returned_ms.len();
-        self.returned_ms.retain(|_, since_ms| now_ms < *since_ms + healthy_ms);
-        self.returned_ms.len() < before
+        let before = self.just_returned.len();
+        self.just_returned.retain(|peer| now_ms < self.returned_ms[peer] + healthy_ms);
+        self.just_returned.len() < before
     }
 }

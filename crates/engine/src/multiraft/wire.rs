@@ -14,7 +14,7 @@ use crate::codec::table::{Versioned, wire_table};
 use crate::codec::{DecodeError, Reader};
 use crate::repair::RepairMessage;
 use crate::types::version::ClusterVersion;
-use crate::types::{Error, GroupId, LogIndex, Message, RequestId, Term};
+use crate::types::{Error, GroupId, LogIndex, Message, NodeId, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 #[cfg(test)]
 use proptest::prelude::{BoxedStrategy, Strategy};
@@ -93,6 +93,9 @@ pub enum NodeMessage {
     /// A `MembershipRequest` or `MembershipRefused` that counts only in this term of the root group.
     #[doc(hidden)]
     InTerm { term: Term, message: Box<NodeMessage> },
+    /// From a leader to the group's other replicas: an operator has asked that `member` lead.
+    #[doc(hidden)]
+    LeaderChosen { group: GroupId, member: NodeId },
 }
 
 // Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
@@ -114,6 +117,7 @@ wire_table! {
         14 => Needed { group: Varint }, since ClusterVersion::V3;
         15 => Candidacy(candidacy: Nested), since ClusterVersion::V4;
         16 => InTerm { term: Varint, message: Boxed<MembershipMessage> }, since ClusterVersion::V4;
+        17 => LeaderChosen { group: Varint, member: Varint }, since ClusterVersion::V5;
         verbatim Extension, since ClusterVersion::V1;
     }
 }

@@ -126,6 +126,22 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
         Event::LeaderChanged { group, term, leader, .. } => {
             debug!(group = name(*group), %term, %leader, "the leader has changed");
         }
+        Event::LeaderTransferBegun { group, to, reason } => {
+            let reason = reason.description();
+            if *group == GroupId::ROOT {
+                info!(%to, reason, "transferring the default group's leadership");
+            } else {
+                debug!(group = name(*group), %to, reason, "transferring the leadership");
+            }
+        }
+        Event::LeaderTransferPostponed { group, to, for_ms, delay } => {
+            let reason = delay.description();
+            if *group == GroupId::ROOT {
+                info!(%to, for_ms, reason, "postponing a transfer of the default group's leadership");
+            } else {
+                debug!(group = name(*group), %to, for_ms, reason, "postponing a transfer");
+            }
+        }
         Event::NoLeader { group: GroupId::ROOT, for_ms, unreachable, .. } => {
             warn!(for_ms, unreachable = list(unreachable), "the default group has no leader");
         }

@@ -7,6 +7,8 @@ pub mod limits;
 pub mod member;
 pub mod placement;
 pub(crate) mod sequence_map;
+#[doc(hidden)]
+pub mod transfer;
 pub mod url;
 pub mod version;
 

@@ -5,7 +5,7 @@ use quorate_engine::io::OpenMode;
 
 const RESERVE: u64 = 4 << 20;
 
-fn small_reserve(config: &mut BootConfig) {
+pub fn small_reserve(config: &mut BootConfig) {
     config.core.disk_reserve_bytes = RESERVE;
     config.checkpoint.slack_bytes = RESERVE / 2;
 }

@@ -10,6 +10,7 @@ mod file_age;
 mod full_disk;
 mod idle_groups;
 mod leader_changes;
+mod leadership;
 mod machine;
 mod neighbours;
 mod placement;

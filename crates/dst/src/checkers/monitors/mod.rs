@@ -9,6 +9,7 @@ pub mod fetches;
 pub mod finalization;
 pub mod proposals;
 pub mod scrub_schedule;
+pub mod transfers;
 
 /// The monitors of one process.
 #[derive(Default)]
@@ -20,6 +21,7 @@ pub struct Monitors {
     /// The priority for leadership that the process has last announced.
     pub announced_priority: Option<u8>,
     pub scrub: scrub_schedule::ScrubSchedule,
+    pub transfers: transfers::Transfers,
     /// The core's time at the end of its previous iteration.
     pub iteration_began_ms: u64,
     /// Whether the member led the root group at that time.
@@ -33,4 +35,5 @@ pub fn self_check() {
     finalization::self_check();
     proposals::self_check();
     scrub_schedule::self_check();
+    transfers::self_check();
 }

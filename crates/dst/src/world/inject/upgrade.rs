@@ -274,8 +274,8 @@ impl<A: Application> World<A> {
 
     /// Returns whether the release that member `to` runs understands the message.
     ///
-    /// Only version negotiation, repairs, `Needed` and `Candidacy` may be too new for their receiver, which drops
-    /// them. Their sender may not know yet that the receiver was rolled back.
+    /// Only version negotiation, repairs, `Needed` and the hints about who should lead may be too new for
+    /// their receiver, which drops them. Their sender may not know yet that the receiver was rolled back.
     pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
         let negotiates = matches!(
@@ -285,6 +285,7 @@ impl<A: Application> World<A> {
                 | NodeMessage::Repair(_)
                 | NodeMessage::Needed { .. }
                 | NodeMessage::Candidacy(_)
+                | NodeMessage::LeaderChosen { .. }
         );
         ensure!(
             is_known || negotiates,

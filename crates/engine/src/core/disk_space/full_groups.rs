@@ -1,12 +1,11 @@
 //! What a member with a full disk accepts for each group, and whether the group can commit without it.
 
 use super::DiskSpace;
-use crate::core::config::SCAN_MS;
 use crate::core::decision::Decisions;
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
 use crate::types::{AlarmKind, Entry, GroupId, LogIndex, NodeId};
-use quorate_raft::{Input, quorum};
+use quorate_raft::quorum;
 
 /// A follower that is almost out of disk space refuses entries that add data. If the group cannot
 /// commit without this follower, the follower accepts such entries again for this many
@@ -16,10 +15,6 @@ const NEEDED_MS: u64 = 5_000;
 
 #[derive(Debug, Default)]
 pub struct FullGroup {
-    /// The followers to which this member has tried to transfer leadership because its disk is
-    /// full. It starts no further transfer before `offer_ends_ms`.
-    offered: Vec<NodeId>,
-    offer_ends_ms: u64,
     /// Whether this member still leads despite its full disk, because it has no follower left to
     /// offer leadership to.
     is_stuck_leading: bool,
@@ -46,37 +41,10 @@ impl DiskSpace {
         }
     }
 
-    /// If this member leads and its disk is full, offers leadership to each follower once, the most
-    /// up-to-date one first.
-    pub fn offer_leadership(&mut self, facts: &Facts, group: &GroupState, out: &mut Decisions) {
-        if !self.is_full {
-            return;
-        }
-        let Some(status) = facts.status(group.id()) else { return };
-        let full = self.groups.entry(group.id()).or_default();
-        if !group.leads() {
-            full.offered = Vec::new();
-            full.is_stuck_leading = false;
-            return;
-        }
-        full.refuses_since = None;
-        full.is_left_behind = false;
-        if facts.now_ms < full.offer_ends_ms || !status.transferee.is_none() {
-            return;
-        }
-        let best = (status.progress.iter())
-            .filter(|peer| {
-                peer.id != facts.node() && !peer.learner && !facts.peers.is_down(peer.id)
-            })
-            .filter(|peer| !full.offered.contains(&peer.id))
-            .filter(|peer| !group.has_alarm_for(peer.id, AlarmKind::NoSpace))
-            .max_by_key(|peer| (peer.active, peer.matched, peer.id));
-        full.is_stuck_leading = best.is_none();
-        if let Some(best) = best {
-            full.offered.push(best.id);
-            // Let some proposals through between two transfers.
-            full.offer_ends_ms = facts.now_ms + facts.election_ms() + SCAN_MS / 2;
-            out.step(group.id(), Input::Transfer(best.id));
+    /// Records whether this member has to go on leading the group, although its disk is full.
+    pub fn set_stuck_leading(&mut self, group: GroupId, is_stuck: bool) {
+        if is_stuck || self.groups.contains_key(&group) {
+            self.groups.entry(group).or_default().is_stuck_leading = is_stuck;
         }
     }
 

@@ -166,10 +166,7 @@ impl<M: StateMachine> Core<M> {
             M::Extension::on_diverged(self, group, member, mismatch.index);
         }
 
-        // If this member's own data is corrupt, a healthy member should lead.
-        if mismatch.wrong.contains(&self.facts.node()) || self.extension.is_diverged(group) {
-            self.transfer_to_best(group, |id| !mismatch.wrong.contains(&id));
-        }
         self.emit(Effect::Report(Event::HashMismatch(group, mismatch)));
+        self.check_fitness(group);
     }
 }

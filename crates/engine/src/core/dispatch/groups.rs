@@ -6,6 +6,7 @@ use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::membership::MembershipChange;
 use crate::core::effect::Effect;
 use crate::core::group_state::GroupState;
+use crate::core::leadership::Unfit;
 use crate::core::membership::{self, Departure};
 use crate::core::placement::MoveStep;
 use crate::core::proposals::RequestKind;
@@ -13,7 +14,8 @@ use crate::core::reads::Reader;
 use crate::core::{Core, Group, GroupStart, target_conf};
 use crate::extension::CoreHooks;
 use crate::types::placement::Placement;
-use crate::types::{ConfState, GroupId, LogIndex};
+use crate::types::transfer::TransferReason;
+use crate::types::{ConfState, GroupId, LogIndex, NodeId};
 use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
@@ -84,7 +86,7 @@ impl<M: StateMachine> Core<M> {
     fn end_group(&mut self, group: GroupId) {
         self.facts.host.remove(group);
         self.lifecycle.end_replica(group);
-        self.leadership.outages.end(group);
+        self.leadership.forget(group);
         self.moves.forget(group);
         self.quiescence.forget(group);
         self.trimmer.forget(group);
@@ -129,6 +131,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    /// Hands the group to one of `successors`, before a change takes this member's vote away.
+    fn leave_to(&mut self, group: GroupId, successors: impl IntoIterator<Item = NodeId>) {
+        self.step_aside(group, Unfit::because(TransferReason::Leaving).in_favour_of(successors));
+    }
+
     fn finish_departure(&mut self) {
         let any_group = |holds: &dyn Fn(&ConfState) -> bool| {
             self.groups_on_all_members().any(|group| self.peek(group, |state| holds(&state.conf)))
@@ -136,7 +143,9 @@ impl<M: StateMachine> Core<M> {
 
         match membership::departure(&self.facts, self.state(GroupId::ROOT), any_group) {
             Some(Departure::HandOver { leaving }) => {
-                self.transfer_to_best(GroupId::ROOT, |id| !leaving.contains(&id))
+                let mut staying = self.state(GroupId::ROOT).conf.voters.clone();
+                staying.retain(|id| !leaving.contains(id));
+                self.leave_to(GroupId::ROOT, staying);
             }
             Some(Departure::Complete(change)) => {
                 self.facts.host.step(GroupId::ROOT, Input::ProposeConfChange(change))
@@ -157,7 +166,7 @@ impl<M: StateMachine> Core<M> {
         }
 
         if let Some(successors) = membership::staying_voters(&self.facts, group) {
-            self.transfer_to_best(group, |id| successors.contains(&id));
+            self.leave_to(group, successors);
             if self.facts.replica(group).is_transferring_leadership() {
                 return;
             }
@@ -170,7 +179,7 @@ impl<M: StateMachine> Core<M> {
     fn lead_move(&mut self, group: GroupId, placement: &Placement) {
         if !placement.is_moving() {
             if self.moves.forget(group) {
-                self.leadership.transfers.rebalance([group]);
+                self.leadership.transfers.queue_reviews([group]);
             }
             return;
         }
@@ -184,9 +193,7 @@ impl<M: StateMachine> Core<M> {
                 self.facts.host.step(group, Input::ProposeConfChange(change));
                 self.moves.on_reconfigured(&self.facts, group);
             }
-            Some(MoveStep::HandOver(successors)) => {
-                self.transfer_to_best(group, |id| successors.contains(&id))
-            }
+            Some(MoveStep::HandOver(successors)) => self.leave_to(group, successors),
             None => {}
         }
     }
@@ -199,11 +206,9 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
-        let load = |entry: &Group<M>| {
-            entry.leads().then_some((entry.state.used_bytes, entry.state.applied))
-        };
+        let size = |entry: &Group<M>| entry.leads().then_some(entry.state.used_bytes);
         for report in
-            self.weights.weigh(&self.facts, |group| self.groups.peek(group, load).flatten())
+            self.weights.weigh(&self.facts, |group| self.groups.peek(group, size).flatten())
         {
             self.moves.propose(&self.facts, report, &mut self.decisions);
         }

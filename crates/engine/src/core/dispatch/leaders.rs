@@ -1,15 +1,102 @@
 //! Tells `Leadership` what the other parts know, and ends a graceful stop once others lead.
 
 use crate::StateMachine;
-use crate::core::Core;
 use crate::core::action::Token;
 use crate::core::group_state::GroupState;
+use crate::core::leadership::{Occasion, Prospect, Situation, Unfit};
+use crate::core::{Core, Group};
+use crate::extension::CoreHooks;
 use crate::multiraft::wire::Candidacy;
-use crate::types::{GroupId, NodeId};
+use crate::types::transfer::TransferReason;
+use crate::types::{AlarmKind, GroupId, NodeId};
 use quorate_raft::probes::probe;
-use quorate_raft::{Input, Role, quorum};
+use quorate_raft::{Role, quorum};
 
 impl<M: StateMachine> Core<M> {
+    /// Returns why this member should lead no group at all, if there is a reason. It then hands over
+    /// the groups that are awake, and tells its peers to give it none.
+    fn member_unfitness(&self) -> Option<TransferReason> {
+        if self.shutdown.hands_over() {
+            return Some(TransferReason::Stopping);
+        }
+        if self.disk.is_full() {
+            return Some(TransferReason::DiskFull);
+        }
+        None
+    }
+
+    /// Returns why this member should not go on leading the group, if there is a reason. A change of the
+    /// configuration and a repair know best when it is their turn, and call `step_aside` themselves.
+    fn unfitness(&self, group: GroupId) -> Option<Unfit> {
+        let Group { state, hashes, .. } = &self.groups[&group];
+        let voters = state.conf.voters.iter().copied();
+
+        match self.member_unfitness() {
+            Some(reason @ TransferReason::DiskFull) => {
+                let has_space = |id: &NodeId| !state.has_alarm_for(*id, AlarmKind::NoSpace);
+                return Some(Unfit::because(reason).in_favour_of(voters.filter(has_space)));
+            }
+            Some(reason) => return Some(Unfit::because(reason)),
+            None => {}
+        }
+
+        // Without a majority now, an earlier finding can still tell which of two replicas is wrong.
+        let node = self.facts.node();
+        let outvoted = hashes.outvoted(state);
+        let is_known_to_differ =
+            hashes.diverged(state).contains(&node) && self.extension.is_diverged(group);
+        if outvoted.contains(&node) || is_known_to_differ {
+            let others = voters.filter(|id| !outvoted.contains(id));
+            return Some(Unfit::because(TransferReason::Diverged).in_favour_of(others));
+        }
+        None
+    }
+
+    /// Hands the group over if this member leads it and is unfit to. Returns whether that is so.
+    pub(super) fn check_fitness(&mut self, group: GroupId) -> bool {
+        if !self.state(group).leads() {
+            return false;
+        }
+        let Some(unfit) = self.unfitness(group) else { return false };
+
+        let prospect = self.review_leader(group, Occasion::Unfit(unfit));
+        if self.disk.is_full() && prospect != Prospect::Pending {
+            self.disk.set_stuck_leading(group, prospect == Prospect::KeepsLeading);
+        }
+        true
+    }
+
+    pub(super) fn step_aside(&mut self, group: GroupId, unfit: Unfit) {
+        self.review_leader(group, Occasion::Unfit(unfit));
+    }
+
+    /// Hands over a group that needs a snapshot, to the `source` of that snapshot if there is one.
+    pub(super) fn hand_over_damaged(&mut self, group: GroupId, source: Option<NodeId>) {
+        let mut unfit = Unfit::because(TransferReason::Damaged);
+        if source.is_some() {
+            unfit = unfit.in_favour_of(source);
+        }
+
+        self.step_aside(group, unfit);
+        if self.facts.replica(group).is_transferring_leadership() {
+            self.repair.resyncs.on_transfer_begun(&self.facts, group);
+        }
+    }
+
+    fn review_leader(&mut self, group: GroupId, occasion: Occasion) -> Prospect {
+        let Group { state, hashes, .. } = &self.groups[&group];
+        let situation = Situation {
+            group: state,
+            occasion,
+            suspects: hashes.diverged(state),
+            unchecked: hashes.unchecked_voters(&self.facts, state),
+        };
+
+        let prospect = self.leadership.review(&self.facts, &situation, &mut self.decisions);
+        self.carry_out();
+        prospect
+    }
+
     pub(super) fn set_priority(&mut self, priority: u8) {
         self.leadership.candidacies.set_priority(priority);
         self.announce_candidacy();
@@ -19,7 +106,7 @@ impl<M: StateMachine> Core<M> {
         // Such a member would refuse leadership or pass it on, and each attempt pauses the writes.
         let has_quorum =
             quorum::holds(&self.state(GroupId::ROOT).conf, |id| !self.facts.peers.is_down(id));
-        let is_unfit = self.disk.is_full() || self.repair.has_damage() || !has_quorum;
+        let is_unfit = self.member_unfitness().is_some() || self.repair.has_damage() || !has_quorum;
 
         Candidacy {
             process: self.facts.config.origin,
@@ -44,7 +131,7 @@ impl<M: StateMachine> Core<M> {
         for group in self.facts.host.awake() {
             let replica = self.facts.replica(group);
             if replica.is_transferring_leadership() && replica.status().transferee == from {
-                self.transfer_to_best(group, |_| true);
+                self.check_fitness(group);
             }
         }
     }
@@ -87,18 +174,15 @@ impl<M: StateMachine> Core<M> {
 
         let state = &self.groups[&group].state;
         if self.leadership.requests.begin(&self.facts, state, token, to, &mut self.decisions) {
-            self.decisions.step(group, Input::Transfer(to));
+            self.leadership.history.on_chosen(self.facts.now_ms, group, to);
+            self.review_leader(group, Occasion::Request(to));
         }
     }
 
-    pub(super) fn transfer_to_best(&mut self, group: GroupId, may: impl Fn(NodeId) -> bool) {
-        self.leadership.candidacies.transfer_to_best(&self.facts, group, may, &mut self.decisions);
-        self.carry_out();
-    }
-
-    pub(super) fn offer_leadership(&mut self, group: GroupId) {
-        self.disk.offer_leadership(&self.facts, &self.groups[&group].state, &mut self.decisions);
-        self.carry_out();
+    pub(super) fn on_leader_chosen(&mut self, group: GroupId, member: NodeId) {
+        if self.groups.contains_key(&group) {
+            self.leadership.history.on_chosen(self.facts.now_ms, group, member);
+        }
     }
 
     fn led_groups(&self) -> Vec<GroupId> {
@@ -107,7 +191,7 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn rebalance_leaders(&mut self) {
         let groups = self.led_groups();
-        self.leadership.transfers.rebalance(groups);
+        self.leadership.transfers.queue_reviews(groups);
     }
 
     pub(super) fn tick_leaders(&mut self) {
@@ -116,21 +200,28 @@ impl<M: StateMachine> Core<M> {
             self.trim_again();
         }
 
-        if self.leadership.transfers.take_review(&self.facts, &self.leadership.candidacies) {
+        if self.leadership.transfers.take_priority_review(&self.facts, &self.leadership.candidacies)
+        {
             let is_outranked =
                 |state: &GroupState| self.leadership.candidacies.is_outranked(&self.facts, state);
             let groups =
                 Vec::from_iter(self.group_ids().filter(|group| self.peek(*group, is_outranked)));
-            self.leadership.transfers.rebalance(groups);
+            self.leadership.transfers.queue_reviews(groups);
         }
 
-        let is_stopping = self.is_leaving() || self.shutdown.hands_over();
-        let successor = |group| {
-            let state = &self.groups.get(&group).filter(|_| !is_stopping)?.state;
-            Some((self.leadership.candidacies.successor(&self.facts, state)?, state.applied))
-        };
-        self.leadership.transfers.tick(&self.facts, successor, &mut self.decisions);
-        self.carry_out();
+        for group in self.leadership.transfers.tick(self.facts.now_ms) {
+            self.seek_preferred_leader(group);
+        }
+        while let Some(group) = self.leadership.transfers.next_to_review() {
+            self.seek_preferred_leader(group);
+        }
+    }
+
+    fn seek_preferred_leader(&mut self, group: GroupId) {
+        if self.is_leaving() || !self.groups.contains_key(&group) || self.check_fitness(group) {
+            return self.leadership.transfers.end_review(group);
+        }
+        self.review_leader(group, Occasion::Review);
     }
 
     /// Transfers each group that this member leads, and tells the peers to give it none.
@@ -142,7 +233,7 @@ impl<M: StateMachine> Core<M> {
         self.announce_candidacy();
         for group in self.led_groups() {
             self.wake(group);
-            self.transfer_to_best(group, |_| true);
+            self.check_fitness(group);
         }
     }
 
@@ -159,7 +250,7 @@ impl<M: StateMachine> Core<M> {
         self.shutdown.review_outdated_copy(self.facts.now_ms);
         if self.shutdown.hands_over() {
             for group in self.facts.host.awake() {
-                self.transfer_to_best(group, |_| true);
+                self.check_fitness(group);
             }
         }
     }

@@ -46,6 +46,7 @@ impl<M: StateMachine> Core<M> {
                 }
             }
             NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
+            NodeMessage::LeaderChosen { group, member } => self.on_leader_chosen(group, member),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
             NodeMessage::SnapshotFetch(fetch) => self.on_chunk_requested(from, fetch),
             NodeMessage::SnapshotChunk(_) | NodeMessage::SnapshotGone { .. } => {

@@ -294,12 +294,7 @@ impl<M: StateMachine> Core<M> {
             }
             Decision::RefuseFetch(group, index) => self.refuse_fetch(group, index),
             Decision::ReviewResync(group) => self.review_resync(group),
-            Decision::HandOverDamaged { group, source } => {
-                self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
-                if self.facts.replica(group).is_transferring_leadership() {
-                    self.repair.resyncs.on_transfer_begun(&self.facts, group);
-                }
-            }
+            Decision::HandOverDamaged { group, source } => self.hand_over_damaged(group, source),
             Decision::StopAsOutdated(reason) => {
                 self.shutdown
                     .stop_outdated_copy(reason, self.facts.now_ms + self.facts.election_ms());

@@ -17,6 +17,10 @@ impl<M: StateMachine> Core<M> {
         self.outbox.raft_all(output.messages.drain(..));
         self.facts.host.reuse(output.messages);
 
+        for job in &output.applies {
+            self.weights.on_committed(&self.facts, job.group, &job.entries);
+        }
+
         // The iteration's other effects are few.
         self.out.reserve(output.applies.len() + 6);
         self.out.extend(output.applies.into_iter().map(ApplyWorkerJob::Apply).map(Effect::State));
@@ -130,6 +134,9 @@ impl<M: StateMachine> Core<M> {
                 before: before.leader,
             }));
             self.group_mut(group).hashes.reset();
+
+            let state = &self.groups[&group].state;
+            self.leadership.history.on_leader_changed(&self.facts, state, before.leader);
         }
         if !leader.is_none() && (before.leader != leader || is_new_term) {
             self.leadership.outages.end(group);
@@ -158,14 +165,18 @@ impl<M: StateMachine> Core<M> {
 
     fn on_elected(&mut self, group: GroupId) {
         self.moves.forget(group);
+        self.disk.stop_refusing(group);
+        self.leadership.transfers.forget(group);
         if self.leadership.candidacies.is_outranked(&self.facts, self.state(group)) {
-            self.leadership.transfers.rebalance([group]);
+            self.leadership.transfers.queue_reviews([group]);
         }
         M::Extension::on_leadership(self, group, true);
     }
 
     fn on_deposed(&mut self, group: GroupId) {
         self.trimmer.on_deposed(group);
+        self.leadership.transfers.forget(group);
+        self.disk.set_stuck_leading(group, false);
         self.group_mut(group).state.deposed_ticks = self.facts.config.election_ticks;
         M::Extension::on_leadership(self, group, false);
         if group == GroupId::ROOT {

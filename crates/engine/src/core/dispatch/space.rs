@@ -55,7 +55,7 @@ impl<M: StateMachine> Core<M> {
 
         if has_changed {
             for group in self.facts.host.awake() {
-                self.offer_leadership(group);
+                self.check_fitness(group);
             }
         }
     }

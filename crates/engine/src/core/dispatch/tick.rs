@@ -192,7 +192,7 @@ impl<M: StateMachine> Core<M> {
         self.evict();
         for group in self.quiescence.groups_to_scan(awake) {
             M::Extension::on_scan(self, group);
-            self.offer_leadership(group);
+            self.check_fitness(group);
             self.review_nospace(group);
             if self.groups[&group].has_timed_work() {
                 self.quiescence.keep_timed(group);

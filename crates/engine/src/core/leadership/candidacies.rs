@@ -6,6 +6,7 @@
 
 use crate::core::decision::Decisions;
 use crate::core::facts::Facts;
+use crate::core::group_state::GroupState;
 use crate::multiraft::wire::{Candidacy, NodeMessage};
 use crate::types::limits::LEADER_PRIORITY_DEFAULT;
 use crate::types::{GroupId, NodeId};
@@ -95,6 +96,19 @@ impl Candidacies {
             Some(candidacy) => Rank::of(facts, group, member, candidacy.priority),
             None => Rank::of(facts, group, member, LEADER_PRIORITY_DEFAULT),
         }
+    }
+
+    /// Returns the rank that this member has as long as it is fit to lead.
+    pub fn own_rank(&self, facts: &Facts, group: GroupId) -> Rank {
+        Rank::of(facts, group, facts.node(), self.priority())
+    }
+
+    /// Returns whether this member leads the group, although a connected voter has a higher rank.
+    pub fn is_outranked(&self, facts: &Facts, group: &GroupState) -> bool {
+        let own = self.own_rank(facts, group.id());
+        let is_better =
+            |id: &NodeId| !facts.peers.is_down(*id) && self.rank(facts, group.id(), *id) > own;
+        group.leads() && group.conf.voters.iter().any(is_better)
     }
 
     /// Returns whether `member` could take the group over at all.

@@ -4,6 +4,7 @@ use crate::core::action::Token;
 use crate::core::decision::{Decision, Decisions};
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
+use crate::multiraft::wire::NodeMessage;
 use crate::types::{Error, GroupId, NodeId};
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ struct Request {
 }
 
 impl Requests {
-    /// Registers a request, or answers it at once. Returns whether a transfer is to begin.
+    /// Registers a request, or answers it at once. Returns false if it is refused.
     pub fn begin(
         &mut self,
         facts: &Facts,
@@ -32,13 +33,19 @@ impl Requests {
             out.refuse(token, Error::NotLeader);
             return false;
         }
-        if to == facts.node() {
-            out.push(Decision::ConfirmTransfer(token));
-            return false;
-        }
-        if !group.conf.voters.contains(&to) {
+        if to != facts.node() && !group.conf.voters.contains(&to) {
             out.refuse(token, Error::BadLeaderTransferee);
             return false;
+        }
+
+        // The target must know that it was chosen before it takes over, or it might hand the group back.
+        for peer in facts.other_replicas(group) {
+            let message = NodeMessage::LeaderChosen { group: group.id(), member: to };
+            out.send_if_supported(facts, peer, message);
+        }
+        if to == facts.node() {
+            out.push(Decision::ConfirmTransfer(token));
+            return true;
         }
 
         let deadline_ms = facts.now_ms + facts.config.request_ms();
@@ -94,6 +101,7 @@ mod tests {
         let mut requests = Requests::default();
         assert!(requests.begin(&facts, &root_led_by(ME), Token(2), NodeId(2), &mut out));
         assert!(requests.begin(&facts, &root_led_by(ME), Token(3), NodeId(3), &mut out));
+        out.take();
 
         requests.on_leader(&facts, &root_led_by(NodeId(3)), &mut out);
         assert!(matches!(

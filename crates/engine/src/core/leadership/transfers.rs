@@ -1,143 +1,175 @@
-//! Moves leadership to a group's preferred leader.
+//! Begins leadership transfers, spaces their attempts, and schedules the reviews of the leaders.
 //!
-//! A leader always yields to a voter of a higher priority. Among equals, non-root groups are spread
-//! by `Catalogue::leader_among`: when a member becomes reachable again, after the group's replicas
-//! have moved, and when a member starts or stops being drained. Otherwise leadership stays where an
-//! election or an operator put it.
+//! A transfer blocks the group's writes until it succeeds, or for an election timeout. A success ends
+//! this member's term, and with it all that is kept here. So every attempt on record has failed, or is
+//! still in progress.
 
-use super::candidacies::{Candidacies, Rank};
+use super::candidacies::Candidacies;
+use crate::core::config::SCAN_MS;
 use crate::core::decision::Decisions;
+use crate::core::events::Event;
 use crate::core::facts::Facts;
-use crate::core::group_state::GroupState;
-use crate::core::target_conf::is_changing;
+use crate::types::transfer::{TransferDelay, TransferReason};
 use crate::types::{GroupId, LogIndex, NodeId};
-use quorate_raft::{Input, PeerState, PeerStatus, Role, buggify};
+use quorate_raft::{Input, buggify};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of groups considered for a leadership transfer per tick.
+/// Maximum number of optional transfers that begin in one tick, or wait for their targets.
 const TRANSFERS_PER_TICK: usize = 64;
+
+/// The election timeouts from the first attempt with a voter to the second. The interval then doubles,
+/// up to the maximum.
+const RETRY_ELECTIONS: u64 = 5;
+const RETRY_ELECTIONS_MAX: u64 = 80;
 
 #[derive(Debug, Default)]
 pub struct Transfers {
-    to_rebalance: BTreeSet<GroupId>,
-    /// Groups whose leadership transfer waits for the preferred leader to catch up. Each maps to
-    /// the index that the preferred leader must reach: the commit index one tick ago.
-    waiting: BTreeMap<GroupId, LogIndex>,
+    to_review: BTreeSet<GroupId>,
+    /// The groups that are reviewed on every tick, usually until a voter has caught up.
+    waiting: BTreeMap<GroupId, Target>,
+    /// When to review each group whose transfer has been put off.
+    postponed: BTreeMap<GroupId, u64>,
     /// When to look again for voters of a higher priority.
     review_at_ms: u64,
+    begun_in_tick: usize,
+    attempts: BTreeMap<GroupId, Attempts>,
+}
+
+/// The commit index at a recent time. A voter that has reached it counts as caught up.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    index: LogIndex,
+    set_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Attempts {
+    paused_until_ms: u64,
+    /// How often each voter has been tried, and when it may be tried again.
+    voters: BTreeMap<NodeId, (u32, u64)>,
 }
 
 impl Transfers {
-    pub fn rebalance(&mut self, groups: impl IntoIterator<Item = GroupId>) {
-        self.to_rebalance.extend(groups);
+    /// Begins a transfer. No other code does.
+    pub(super) fn begin(
+        &mut self,
+        facts: &Facts,
+        group: GroupId,
+        to: NodeId,
+        reason: TransferReason,
+        out: &mut Decisions,
+    ) {
+        self.end_review(group);
+        self.begun_in_tick += 1;
+        if reason != TransferReason::Requested {
+            self.record_attempt(facts, group, to);
+        }
+
+        out.report(Event::LeaderTransferBegun { group, to, reason });
+        out.step(group, Input::Transfer(to));
+    }
+
+    fn record_attempt(&mut self, facts: &Facts, group: GroupId, to: NodeId) {
+        // Let some proposals through between two transfers.
+        let attempts = self.attempts.entry(group).or_default();
+        attempts.paused_until_ms = facts.now_ms + facts.election_ms() + SCAN_MS / 2;
+
+        let (count, retry_at_ms) = attempts.voters.entry(to).or_default();
+        let elections = RETRY_ELECTIONS.saturating_mul(2u64.saturating_pow(*count));
+        *retry_at_ms = facts.now_ms + elections.min(RETRY_ELECTIONS_MAX) * facts.election_ms();
+        *count = count.saturating_add(1);
+    }
+
+    fn attempts_with(&self, group: GroupId, voter: NodeId) -> Option<&(u32, u64)> {
+        self.attempts.get(&group)?.voters.get(&voter)
+    }
+
+    /// Returns how often this member has tried to hand the group to `voter` in this term.
+    pub(super) fn attempts(&self, group: GroupId, voter: NodeId) -> u32 {
+        self.attempts_with(group, voter).map_or(0, |(count, _)| *count)
+    }
+
+    pub(super) fn retry_at_ms(&self, group: GroupId, voter: NodeId) -> u64 {
+        self.attempts_with(group, voter).map_or(0, |(_, retry_at_ms)| *retry_at_ms)
+    }
+
+    pub(super) fn paused_until_ms(&self, group: GroupId) -> u64 {
+        self.attempts.get(&group).map_or(0, |attempts| attempts.paused_until_ms)
+    }
+
+    /// Forgets a group that this member no longer leads.
+    pub fn forget(&mut self, group: GroupId) {
+        self.end_review(group);
+        self.attempts.remove(&group);
+    }
+
+    pub fn queue_reviews(&mut self, groups: impl IntoIterator<Item = GroupId>) {
+        self.to_review.extend(groups);
     }
 
     /// Returns whether it is time to look for groups that have a voter of a higher priority.
-    pub fn take_review(&mut self, facts: &Facts, candidacies: &Candidacies) -> bool {
+    pub fn take_priority_review(&mut self, facts: &Facts, candidacies: &Candidacies) -> bool {
         let is_due = facts.now_ms >= self.review_at_ms && candidacies.may_have_preferred_peer();
         if is_due {
-            // A failed transfer pauses the writes for an election timeout.
             self.review_at_ms = facts.now_ms + facts.config.healthy_ms.max(5 * facts.election_ms());
         }
         is_due
     }
 
-    /// Moves the groups to their preferred leaders. `successor` also returns a group's applied index.
-    pub fn tick(
-        &mut self,
-        facts: &Facts,
-        successor: impl Fn(GroupId) -> Option<(NodeId, LogIndex)>,
-        out: &mut Decisions,
-    ) {
-        while self.waiting.len() < buggify::limit("transfers-per-tick", TRANSFERS_PER_TICK, 1)
-            && let Some(group) = self.to_rebalance.pop_first()
-        {
-            if let Some((_, applied)) = successor(group) {
-                self.waiting.insert(group, applied);
-            }
-        }
+    /// Begins a tick, and returns the groups that are reviewed on each. `next_to_review` has the others.
+    pub fn tick(&mut self, now_ms: u64) -> Vec<GroupId> {
+        self.begun_in_tick = 0;
 
-        for (group, commit) in std::mem::take(&mut self.waiting) {
-            let Some(((to, _), status)) = successor(group).zip(facts.status(group)) else {
-                continue;
-            };
-            // Writes are blocked until the successor has the whole log.
-            if status.progress.iter().any(|peer| peer.id == to && peer.matched >= commit) {
-                out.step(group, Input::Transfer(to));
-            } else {
-                self.waiting.insert(group, status.commit);
-            }
-        }
-    }
-}
+        let due = self.postponed.extract_if(.., |_, until_ms| now_ms >= *until_ms);
+        self.to_review.extend(due.map(|(group, _)| group));
 
-impl Candidacies {
-    /// A full disk and damage have their own transfers, so they do not lower this member's own rank.
-    fn own_rank(&self, facts: &Facts, group: GroupId) -> Rank {
-        Rank::of(facts, group, facts.node(), self.priority())
+        self.waiting.keys().copied().collect()
     }
 
-    /// Returns whether this member leads the group, although a connected voter has a higher rank.
-    pub fn is_outranked(&self, facts: &Facts, group: &GroupState) -> bool {
-        let own = self.own_rank(facts, group.id());
-        let is_better =
-            |id: &NodeId| !facts.peers.is_down(*id) && self.rank(facts, group.id(), *id) > own;
-        group.leads() && group.conf.voters.iter().any(is_better)
-    }
-
-    /// Returns the member to which this member should transfer the group's leadership, if any.
-    pub fn successor(&self, facts: &Facts, group: &GroupState) -> Option<NodeId> {
-        if !group.leads() || is_changing(&facts.cluster, group) {
+    pub fn next_to_review(&mut self) -> Option<GroupId> {
+        let limit = buggify::limit("transfers-per-tick", TRANSFERS_PER_TICK, 1);
+        if self.begun_in_tick + self.waiting.len() >= limit {
             return None;
         }
-        let own = self.own_rank(facts, group.id());
-        let rank = |id: &NodeId| self.rank(facts, group.id(), *id);
-        let voters = || group.conf.voters.iter().copied();
-        let is_ready = |id: &NodeId| {
-            facts.host.silence.is_present(*id)
-                && (own == Rank::Tiebreaker || !facts.peers.has_just_returned(*id))
-                && group.alarms.iter().all(|(member, _)| member != id)
-        };
-        let fallback = voters().filter(is_ready).max_by_key(rank)?;
-        let best = rank(&fallback);
-
-        // An absent or drained voter keeps its place in the rotation, so that no other group moves.
-        let rotation =
-            Vec::from_iter(voters().filter(|id| [best, Rank::Drained].contains(&rank(id))));
-        let preferred =
-            facts.cluster.catalogue.leader_among(group.id(), &rotation).filter(is_ready);
-        if best > own {
-            return preferred.or(Some(fallback));
-        }
-        let is_spread = !group.is_root() && group.alarms.is_empty() && own > Rank::Drained;
-        preferred.filter(|_| best == own && is_spread)
+        self.to_review.pop_first()
     }
 
-    /// Transfers leadership to the best active voter that `may` accepts. Does nothing
-    /// unless this member leads and no transfer to a running member is in progress.
-    pub fn transfer_to_best(
-        &self,
+    /// Returns the index that a successor must have reached, if the group has been waiting for one.
+    pub(super) fn index_to_reach(&self, group: GroupId) -> Option<LogIndex> {
+        self.waiting.get(&group).map(|target| target.index)
+    }
+
+    pub(super) fn review_on_next_tick(&mut self, facts: &Facts, group: GroupId) {
+        self.postponed.remove(&group);
+
+        // Under steady writes, a distant voter never has the newest entries. If it gets them within half
+        // an election timeout, it can also catch up before the transfer times out.
+        let newest = Target { index: facts.replica(group).commit(), set_ms: facts.now_ms };
+        let target = self.waiting.entry(group).or_insert(newest);
+        if facts.now_ms >= target.set_ms + facts.election_ms() / 2 {
+            *target = newest;
+        }
+    }
+
+    pub(super) fn postpone(
+        &mut self,
         facts: &Facts,
         group: GroupId,
-        may: impl Fn(NodeId) -> bool,
+        to: NodeId,
+        (until_ms, delay): (u64, TransferDelay),
         out: &mut Decisions,
     ) {
-        let Some(status) = facts.status(group) else { return };
-        let is_under_way =
-            !status.transferee.is_none() && self.may_succeed(facts, group, status.transferee);
-        if status.role != Role::Leader || is_under_way {
-            return;
+        self.waiting.remove(&group);
+
+        let is_news = self.postponed.insert(group, until_ms) != Some(until_ms);
+        if is_news {
+            let for_ms = until_ms - facts.now_ms;
+            out.report(Event::LeaderTransferPostponed { group, to, for_ms, delay });
         }
-        let fit = status.progress.iter().filter(|p| {
-            p.active && !p.learner && may(p.id) && self.may_succeed(facts, group, p.id)
-        });
-        // Writes pause until the target has the whole log, so that counts more than its rank.
-        let rank = |p: &PeerStatus| {
-            (p.state == PeerState::Replicate && p.next > status.commit)
-                .then(|| self.rank(facts, group, p.id))
-        };
-        if let Some(best) = fit.max_by_key(|p| (rank(p), p.matched, p.id)) {
-            out.step(group, Input::Transfer(best.id));
-        }
+    }
+
+    pub fn end_review(&mut self, group: GroupId) {
+        self.waiting.remove(&group);
+        self.postponed.remove(&group);
     }
 }

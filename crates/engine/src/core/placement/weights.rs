@@ -7,9 +7,10 @@
 //! reported only if it has changed by more than half. Reads are not counted, because no single
 //! member sees all of them.
 
+use crate::codec::command_batch;
 use crate::core::facts::Facts;
 use crate::types::placement::PlaceCommand;
-use crate::types::{GroupId, LogIndex};
+use crate::types::{Entry, EntryKind, GroupId};
 use std::collections::BTreeMap;
 
 /// The interval between two estimates of the weights. Rates are divided by the time that has really
@@ -30,18 +31,27 @@ const AVERAGE_DIVISOR: u64 = 8;
 #[derive(Debug, Default)]
 pub struct Weights {
     weighed_ms: u64,
-    /// For each group that this member led when it last computed weights (`weighed_ms`): the
-    /// applied index at that time, and the moving average of writes per second.
-    writes: BTreeMap<GroupId, (LogIndex, u64)>,
+    /// The commands that each group has committed since `weighed_ms`. One log entry can hold many.
+    commands: BTreeMap<GroupId, u64>,
+    /// The moving average of writes per second, for each group that this member led at `weighed_ms`.
+    rates: BTreeMap<GroupId, u64>,
 }
 
 impl Weights {
-    /// Returns the weights that are to be reported. `load_of` returns a group's size in bytes and its
-    /// applied index, if this member leads it.
+    pub fn on_committed(&mut self, facts: &Facts, group: GroupId, entries: &[Entry]) {
+        if facts.cluster.catalogue.has_placed {
+            let writes = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+            let count: usize = writes.map(|entry| command_batch::count(&entry.data)).sum();
+            *self.commands.entry(group).or_default() += count as u64;
+        }
+    }
+
+    /// Returns the weights that are to be reported. `size_of` returns a group's size in bytes, if this
+    /// member leads it.
     pub fn weigh(
         &mut self,
         facts: &Facts,
-        load_of: impl Fn(GroupId) -> Option<(u64, LogIndex)>,
+        size_of: impl Fn(GroupId) -> Option<u64>,
     ) -> Vec<PlaceCommand> {
         let passed_ms = facts.now_ms - self.weighed_ms;
         if passed_ms < WEIGH_MS {
@@ -49,15 +59,16 @@ impl Weights {
         }
         self.weighed_ms = facts.now_ms;
 
-        let before = std::mem::take(&mut self.writes);
+        let commands = std::mem::take(&mut self.commands);
+        let before = std::mem::take(&mut self.rates);
         let mut reports = Vec::new();
         for (group, placement) in facts.cluster.catalogue.placements() {
-            let Some((used_bytes, applied)) = load_of(group) else { continue };
+            let Some(used_bytes) = size_of(group) else { continue };
             let size_units = used_bytes / UNIT_BYTES;
 
             let rate = match before.get(&group) {
-                Some((then, rate)) => {
-                    let newest = applied.0.saturating_sub(then.0).saturating_mul(1_000) / passed_ms;
+                Some(rate) => {
+                    let newest = commands.get(&group).map_or(0, |count| count * 1_000 / passed_ms);
                     (rate * (AVERAGE_DIVISOR - 1) + newest) / AVERAGE_DIVISOR
                 }
                 // A new leader has no rate yet, so it starts from what its predecessor reported.
@@ -65,7 +76,7 @@ impl Weights {
                     u64::from(placement.weight).saturating_sub(size_units) * UNIT_WRITES_PER_SECOND
                 }
             };
-            self.writes.insert(group, (applied, rate));
+            self.rates.insert(group, rate);
 
             let write_units = (rate / UNIT_WRITES_PER_SECOND).min(WRITE_UNITS_MAX);
             let weight = u16::try_from(size_units + write_units).unwrap_or(u16::MAX);

@@ -1,0 +1,123 @@
+//! Remembers who has lost a group's leadership, and whom an operator has chosen to lead it.
+//!
+//! Each change of leader pauses the writes and restarts the application's timers, such as those of
+//! leases. If a member that keeps failing always got the leadership back after the same time, a longer
+//! timer would never run out. So its wait doubles with each loss, without a limit.
+//!
+//! The wait still stays in proportion to the trouble, because a loss counts only if the previous wait
+//! has run out. A burst of elections that lasts a minute thus causes a wait of at most two.
+//!
+//! Every member keeps this history for itself, in memory, because any of them may lead next.
+
+use crate::core::facts::Facts;
+use crate::core::group_state::GroupState;
+use crate::types::{GroupId, NodeId};
+use quorate_raft::buggify;
+use std::collections::BTreeMap;
+
+/// How long a leader that an operator has chosen yields neither to a priority nor for balance.
+const HOLD_MS: u64 = 10 * 60_000;
+
+/// A member that has led for this long without interruption is rid of its earlier losses.
+const PROVEN_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Default)]
+pub struct History {
+    /// The last leader of each group that has none at the moment.
+    vacated_by: BTreeMap<GroupId, NodeId>,
+    losses: BTreeMap<(GroupId, NodeId), Losses>,
+    requests: BTreeMap<GroupId, Request>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Losses {
+    count: u32,
+    latest_ms: u64,
+}
+
+impl Losses {
+    /// A single loss costs nothing, because every restart causes one.
+    fn wait_ms(self, facts: &Facts) -> u64 {
+        match self.count {
+            0 | 1 => 0,
+            count => facts.config.healthy_ms.saturating_mul(2u64.saturating_pow(count - 1)),
+        }
+    }
+}
+
+/// An operator's latest request for a group's leader.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    member: NodeId,
+    asked_ms: u64,
+}
+
+impl History {
+    pub fn on_chosen(&mut self, now_ms: u64, group: GroupId, member: NodeId) {
+        self.requests.insert(group, Request { member, asked_ms: now_ms });
+    }
+
+    /// Returns the request that has put or kept `member` in the lead, which it has had since `since_ms`.
+    fn request_for(
+        &self,
+        facts: &Facts,
+        group: GroupId,
+        member: NodeId,
+        since_ms: u64,
+    ) -> Option<Request> {
+        let request = *self.requests.get(&group)?;
+        let is_in_time = since_ms <= request.asked_ms + facts.config.request_ms();
+        (request.member == member && is_in_time).then_some(request)
+    }
+
+    /// Returns until when an operator's choice of this leader holds, or 0 if there was none.
+    pub fn held_until_ms(&self, facts: &Facts, group: &GroupState) -> u64 {
+        let request = self.request_for(facts, group.id(), facts.node(), group.led_since_ms);
+        request.map_or(0, |it| it.asked_ms + buggify::limit("leader-hold", HOLD_MS, 2_000))
+    }
+
+    /// Records that the group's leader is no longer `before`. `group.led_since_ms` must still be the
+    /// time at which the last leader took over.
+    pub fn on_leader_changed(&mut self, facts: &Facts, group: &GroupState, before: NodeId) {
+        // The member has lost nothing until another one is elected. This follower may merely be cut off.
+        if !group.has_leader() {
+            self.vacated_by.insert(group.id(), before);
+            return;
+        }
+
+        let loser = self.vacated_by.remove(&group.id()).unwrap_or(before);
+        let is_requested =
+            self.request_for(facts, group.id(), group.leader(), facts.now_ms).is_some();
+        if loser.is_none() || loser == group.leader() || is_requested {
+            return;
+        }
+
+        let losses = self.losses.entry((group.id(), loser)).or_default();
+        if facts.now_ms >= group.led_since_ms + PROVEN_MS {
+            *losses = Losses::default();
+        }
+        if facts.now_ms - losses.latest_ms >= losses.wait_ms(facts) {
+            *losses = Losses { count: losses.count + 1, latest_ms: facts.now_ms };
+        }
+    }
+
+    /// Returns until when `member` waits for the leadership because of its losses, or 0 if it need not.
+    /// The present leader must have led, and `member` must have been present, throughout the wait.
+    pub fn waits_until_ms(&self, facts: &Facts, group: &GroupState, member: NodeId) -> u64 {
+        let wait_ms = self.losses.get(&(group.id(), member)).map_or(0, |it| it.wait_ms(facts));
+        if wait_ms == 0 {
+            return 0;
+        }
+
+        let since_ms = group.led_since_ms.max(facts.peers.last_return_ms(member));
+        since_ms.saturating_add(wait_ms)
+    }
+
+    pub fn forget(&mut self, group: GroupId) {
+        self.vacated_by.remove(&group);
+        self.requests.remove(&group);
+
+        let of_group = (group, NodeId::NONE)..=(group, NodeId(u64::MAX));
+        self.losses.extract_if(of_group, |_, _| true).for_each(drop);
+    }
+}
