@@ -186,7 +186,7 @@ step_rollout() {
 }
 
 upgrade_plain() {
-  manual helm.md "Upgrade from the chart 0.4" 1 | sed 's/\bstore\b/plain/g' | follow
+  manual upgrade.md "Upgrade from the chart 0.4" 1 | sed 's/\bstore\b/plain/g' | follow
 }
 
 step_upgrade() {
