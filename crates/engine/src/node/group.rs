@@ -200,7 +200,8 @@ impl<M: StateMachine> Group<M> {
 
     /// Makes the voter `to` the group's leader. This member must be the current leader.
     ///
-    /// The engine balances the leaders of named groups, and may later move such a leader again.
+    /// The choice holds for ten minutes, unless `to` fails or becomes unfit to lead. After that, the
+    /// engine may move the leadership again, to follow the priorities or to balance named groups.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RequestError> {
         self.check_hosted()?;
         self.request(|token| Action::Transfer { group: self.id, token, to }).await.map(drop)
