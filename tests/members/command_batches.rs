@@ -5,6 +5,7 @@ use quorate_engine::ClusterVersion;
 use quorate_engine::codec::command_batch;
 use quorate_engine::core::action::{AnswerOf, Token};
 use quorate_engine::extension::ApplyHooks;
+use quorate_engine::types::placement::{Members, PlaceCommand};
 use quorate_engine::types::{Entry, EntryKind, LogIndex, Message, MessageBody, RequestId};
 
 fn puts(cluster: &mut Cluster, id: NodeId, count: usize) -> Vec<Token> {
@@ -40,6 +41,26 @@ fn writes_of_one_iteration_share_entries_and_keep_their_revisions() {
         }
     }
     cluster.converge(1);
+}
+
+#[test]
+fn each_command_of_an_entry_adds_to_the_weight_of_its_keyspace() {
+    let (mut cluster, id) = Cluster::led(1, 1, |_| {});
+    cluster.run(1_000);
+    let name = "placed".to_string();
+    let create =
+        PlaceCommand::Create { name, quota_bytes: 0, load: None, copies: 1, away: Members::new() };
+    cluster.administer(id, ClusterCommand::Place(create)).unwrap();
+    cluster.run_until("the first estimate", 10_000, |it| it.now_ms() >= 10_600);
+
+    // 2,000 writes a second in 20 entries. The moving average takes an eighth of that.
+    for _ in 0..200 {
+        (0..100).for_each(|_| _ = cluster.put(id, GROUP, "k", "v"));
+        cluster.run(50);
+    }
+    cluster.run(1_000);
+    assert!(cluster.member(id).core.replica(GROUP).unwrap().last() < LogIndex(300));
+    assert_eq!(cluster.member(id).core.root().catalogue.placement(GROUP).unwrap().weight, 2);
 }
 
 #[test]

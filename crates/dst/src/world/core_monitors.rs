@@ -28,7 +28,7 @@ impl<M: StateMachine> Live<M> {
     /// Records an action that the core is about to handle.
     pub(super) fn monitor_action(&mut self, action: &Action<M>) {
         self.follow_proposals(action);
-        self.follow_choices(action);
+        self.follow_transfers(action);
         let Monitors { discards, fetches, finalization, scrub, .. } = &mut self.monitors;
         let core = &self.member.core;
         let (mut now_ms, config) = (core.now_ms(), core.config());

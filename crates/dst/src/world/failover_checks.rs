@@ -19,7 +19,7 @@ use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_engine::types::{EntryKind, Error, GroupId, MessageBody, NodeId, Term};
+use quorate_engine::types::{EntryKind, Error, GroupId, Message, MessageBody, NodeId, Term};
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
@@ -117,8 +117,8 @@ impl<M: StateMachine> Live<M> {
 }
 
 impl<M: StateMachine> Live<M> {
-    /// Records an operator's choice of a leader, if this member learns of one.
-    pub(super) fn follow_choices(&mut self, action: &Action<M>) {
+    /// Records what this member learns of an operator's choices, and of the other members' transfers.
+    pub(super) fn follow_transfers(&mut self, action: &Action<M>) {
         let core = &self.member.core;
         let transfers = &mut self.monitors.transfers;
         match *action {
@@ -129,6 +129,17 @@ impl<M: StateMachine> Live<M> {
                 message: NodeMessage::LeaderChosen { group, member },
             } if core.admit(from, incarnation).is_ok() && core.soft(group).is_some() => {
                 transfers.on_chosen(core.now_ms(), group, member);
+            }
+            Action::Frame { message: NodeMessage::Raft(ref messages), .. } => {
+                for Message { group, term, body, .. } in messages {
+                    match body {
+                        MessageBody::TimeoutNow => transfers.on_transfer(*group, term.next()),
+                        MessageBody::Vote { forced: true, .. } => {
+                            transfers.on_transfer(*group, *term)
+                        }
+                        _ => {}
+                    }
+                }
             }
             _ => {}
         }
@@ -159,8 +170,8 @@ impl<M: StateMachine> Live<M> {
                 Effect::Root(ref cluster) => {
                     transfers.retain(|group| cluster.catalogue.is_on(group, config.node));
                 }
-                Effect::Report(Event::LeaderChanged { group, leader, .. }) => {
-                    transfers.on_leader(&iteration, group, leader);
+                Effect::Report(Event::LeaderChanged { group, term, leader, .. }) => {
+                    transfers.on_leader(&iteration, group, term, leader);
                 }
                 Effect::Report(Event::LeaderTransferBegun { group, to, reason }) => {
                     transfers.check_begun(&iteration, group, to, reason)?;

@@ -35,7 +35,7 @@ pub enum Decision {
         keeps_nothing: bool,
     },
     DropLog(GroupId),
-    /// Offers Raft a snapshot that repairs the replica. `Repair` is told whether Raft has taken it.
+    /// Offers Raft a snapshot that repairs the replica. `Repair` learns whether Raft has taken it.
     Restore {
         group: GroupId,
         from: NodeId,

@@ -92,25 +92,3 @@ fn a_group_gets_its_preferred_leader_after_a_move_even_if_it_may_quiesce_at_once
         assert_eq!(cluster.leader(GROUP), Some(leader));
     }
 }
-
-#[test]
-fn each_command_of_a_log_entry_counts_as_a_write() {
-    let mut cluster = Cluster::settled(1, 1, |_| {});
-    let id = create(&mut cluster, 1);
-    cluster.run(10_000);
-
-    // 2,000 writes a second, in about twenty entries.
-    let entries_before = cluster.member(id).core.replica(GROUP).unwrap().last();
-    for _ in 0..400 {
-        let tokens = [(); 100].map(|()| cluster.put(id, GROUP, "k", "v"));
-        cluster.run(50);
-        cluster.wait_all(&tokens);
-        if placement(&cluster, id).weight > 0 {
-            break;
-        }
-    }
-
-    let entries = cluster.member(id).core.replica(GROUP).unwrap().last().0 - entries_before.0;
-    assert!(entries < 2_000, "the commands share entries, but there are {entries}");
-    assert!(placement(&cluster, id).weight >= 2);
-}

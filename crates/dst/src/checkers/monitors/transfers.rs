@@ -4,7 +4,7 @@ use crate::checkers::invariants::control::control;
 use crate::ensure;
 use crate::kit::raft::Checked;
 use quorate_engine::types::transfer::{TransferDelay, TransferReason};
-use quorate_engine::types::{GroupId, NodeId};
+use quorate_engine::types::{GroupId, NodeId, Term};
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
@@ -42,6 +42,8 @@ struct Group {
     is_handed_back: bool,
     /// How often each member has got the group in that way, and has then lost it by itself.
     relapses: BTreeMap<NodeId, u32>,
+    /// The latest term whose election is known to be the result of a transfer.
+    transfer_term: Term,
     changes: u32,
     has_attempted: bool,
     postponed_until_ms: u64,
@@ -64,12 +66,17 @@ impl Transfers {
         self.0.entry(group).or_default().chosen = Some((member, now_ms));
     }
 
+    pub fn on_transfer(&mut self, group: GroupId, term: Term) {
+        let seen = self.0.entry(group).or_default();
+        seen.transfer_term = seen.transfer_term.max(term);
+    }
+
     /// Forgets a group whose replica has left this member.
     pub fn retain(&mut self, is_hosted: impl Fn(GroupId) -> bool) {
         self.0.retain(|group, _| is_hosted(*group));
     }
 
-    pub fn on_leader(&mut self, iteration: &Iteration, group: GroupId, leader: NodeId) {
+    pub fn on_leader(&mut self, iteration: &Iteration, group: GroupId, term: Term, leader: NodeId) {
         let seen = self.0.entry(group).or_default();
         seen.postponed_until_ms = 0;
         if leader.is_none() {
@@ -83,7 +90,7 @@ impl Transfers {
 
         let is_recent = |asked_ms: &u64| iteration.began_ms <= asked_ms + iteration.request_ms;
         let may_be_chosen = seen.asked_ms.get(&leader).is_some_and(is_recent);
-        if seen.is_handed_back && !may_be_chosen {
+        if seen.is_handed_back && seen.transfer_term < term && !may_be_chosen {
             *seen.relapses.entry(seen.leader).or_default() += 1;
         }
         seen.is_handed_back = seen.offered_to.take() == Some(leader);
@@ -191,7 +198,7 @@ pub(super) fn self_check() {
     control("transfer-too-early", |corrupt| {
         let mut monitor = Transfers::default();
         monitor.on_chosen(0, group, node);
-        monitor.on_leader(&at(0), group, node);
+        monitor.on_leader(&at(0), group, Term(1), node);
         let now_ms = hold_ms() - u64::from(corrupt);
         monitor.check_begun(&at(now_ms), group, peer, TransferReason::Priority)
     });
@@ -200,8 +207,8 @@ pub(super) fn self_check() {
         let mut monitor = Transfers::default();
         for _ in 0..2 {
             monitor.check_begun(&at(0), group, peer, TransferReason::Balance)?;
-            monitor.on_leader(&at(0), group, peer);
-            monitor.on_leader(&at(0), group, node);
+            monitor.on_leader(&at(0), group, Term(1), peer);
+            monitor.on_leader(&at(0), group, Term(1), node);
         }
         monitor.check_begun(&at(200 - u64::from(corrupt)), group, peer, TransferReason::Balance)
     });

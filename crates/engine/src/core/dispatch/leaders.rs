@@ -59,6 +59,8 @@ impl<M: StateMachine> Core<M> {
         }
         let Some(unfit) = self.unfitness(group) else { return false };
 
+        // The peers should learn of the reason before they see another leader.
+        self.announce_candidacy();
         let prospect = self.review_leader(group, Occasion::Unfit(unfit));
         if self.disk.is_full() && prospect != Prospect::Pending {
             self.disk.set_stuck_leading(group, prospect == Prospect::KeepsLeading);
@@ -218,10 +220,11 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn seek_preferred_leader(&mut self, group: GroupId) {
-        if self.is_leaving() || !self.groups.contains_key(&group) || self.check_fitness(group) {
-            return self.leadership.transfers.end_review(group);
+        if self.is_leaving() || !self.groups.contains_key(&group) {
+            self.leadership.transfers.end_review(group);
+        } else if !self.check_fitness(group) {
+            self.review_leader(group, Occasion::Review);
         }
-        self.review_leader(group, Occasion::Review);
     }
 
     /// Transfers each group that this member leads, and tells the peers to give it none.

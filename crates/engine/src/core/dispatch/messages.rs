@@ -45,14 +45,18 @@ impl<M: StateMachine> Core<M> {
                     }
                 }
             }
+            NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
+
+            // Leadership and quiescence.
             NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
             NodeMessage::LeaderChosen { group, member } => self.on_leader_chosen(group, member),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
+
+            // The replicas' data.
             NodeMessage::SnapshotFetch(fetch) => self.on_chunk_requested(from, fetch),
             NodeMessage::SnapshotChunk(_) | NodeMessage::SnapshotGone { .. } => {
                 self.on_chunk_reply(from, message)
             }
-            NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
             NodeMessage::StateHashes { group, hashes } => {
                 if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
                     entry.hashes.on_report(from, hashes);
@@ -64,6 +68,8 @@ impl<M: StateMachine> Core<M> {
                     self.disk.on_needed(&self.facts, &entry.state, from);
                 }
             }
+
+            // Upgrades and the membership.
             NodeMessage::VersionReport(report) => {
                 self.upgrade.on_report(&self.facts, from, report, &mut self.decisions);
                 self.propose_version();
@@ -96,6 +102,7 @@ impl<M: StateMachine> Core<M> {
             self.counters.frames_refused += 1;
             return;
         }
+
         let is_admitted = self.moves.is_for_current_replica(&self.facts, &message)
             && self.admits_forwarded(&mut message)
             && self.disk_admits(&mut message);
@@ -126,8 +133,18 @@ impl<M: StateMachine> Core<M> {
             }
             // The leader picks another target when it learns that this member stops.
             MessageBody::TimeoutNow if self.shutdown.hands_over() => {}
+            MessageBody::TimeoutNow => self.follow_transfer(term, message),
+            MessageBody::Vote { forced: true, .. } => self.follow_transfer(term.prev(), message),
             _ => self.facts.host.receive(message),
         }
+    }
+
+    /// Passes on a message which shows that the leader of `term` is handing its group over.
+    fn follow_transfer(&mut self, term: Term, message: Message) {
+        if self.groups.contains_key(&message.group) {
+            self.leadership.history.on_transfer(message.group, term);
+        }
+        self.facts.host.receive(message);
     }
 
     fn leads_in(&self, group: GroupId, term: Term) -> bool {
@@ -153,15 +170,15 @@ impl<M: StateMachine> Core<M> {
 
     fn admits_batch(&self, data: &Bytes) -> bool {
         let version_max = self.upgrade.forwarded_version_max(&self.facts);
-        let is_admitted = |data| match M::Extension::decode(&data).map(|proposal| proposal.payload)
-        {
-            Ok(Payload::Machine(command)) => {
-                self.extension.may_batch(&command)
-                    && self.extension.checked_growth(&command).is_some()
-                    && M::Extension::min_version(&command) <= version_max
-            }
-            _ => false,
+        let is_admitted = |data| {
+            let Ok(proposal) = M::Extension::decode(&data) else { return false };
+            let Payload::Machine(command) = proposal.payload else { return false };
+
+            self.extension.may_batch(&command)
+                && self.extension.checked_growth(&command).is_some()
+                && M::Extension::min_version(&command) <= version_max
         };
+
         command_batch::MIN_VERSION <= version_max && command_batch::proposals(data).all(is_admitted)
     }
 
@@ -230,10 +247,13 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
+        // Tell the peer what it may have missed.
         let own = self.candidacy();
         let candidacies = &mut self.leadership.candidacies;
         self.positions.send(peer, &mut self.decisions);
         candidacies.on_connected(&self.facts, peer, own, &mut self.decisions);
+
+        // With this peer, a group that has no leader may have a quorum again.
         for group in self.facts.host.awake() {
             candidacies.hurry_election(
                 &self.facts,

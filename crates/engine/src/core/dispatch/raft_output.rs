@@ -136,7 +136,7 @@ impl<M: StateMachine> Core<M> {
             self.group_mut(group).hashes.reset();
 
             let state = &self.groups[&group].state;
-            self.leadership.history.on_leader_changed(&self.facts, state, before.leader);
+            self.leadership.on_leader_changed(&self.facts, state, before.leader);
         }
         if !leader.is_none() && (before.leader != leader || is_new_term) {
             self.leadership.outages.end(group);

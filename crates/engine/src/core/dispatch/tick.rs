@@ -46,7 +46,7 @@ impl<M: StateMachine> Core<M> {
         let now_ms = self.facts.now_ms;
         let ticks = self.ticker.take_ticks(now_ms, self.facts.config.tick_ms);
 
-        // Find out who is still there.
+        // Find out which peers are still there.
         self.announce_candidacy();
         self.replace_lost_leaders();
         for _ in 0..ticks {

@@ -11,7 +11,7 @@
 
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, NodeId, Term};
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
@@ -21,24 +21,30 @@ const HOLD_MS: u64 = 10 * 60_000;
 /// A member that has led for this long without interruption is rid of its earlier losses.
 const PROVEN_MS: u64 = 24 * 3_600_000;
 
+/// A healthy leader that makes way for another has not failed, and gets only one point. That still stops
+/// members with different views of each other from passing a group around for ever.
+const POINTS_PER_LOSS: u32 = 4;
+
 #[derive(Debug, Default)]
 pub struct History {
     /// The last leader of each group that has none at the moment.
     vacated_by: BTreeMap<GroupId, NodeId>,
+    /// The term of each leader that is handing its group over.
+    transferred_in: BTreeMap<GroupId, Term>,
     losses: BTreeMap<(GroupId, NodeId), Losses>,
     requests: BTreeMap<GroupId, Request>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Losses {
-    count: u32,
+    points: u32,
     latest_ms: u64,
 }
 
 impl Losses {
     /// A single loss costs nothing, because every restart causes one.
     fn wait_ms(self, facts: &Facts) -> u64 {
-        match self.count {
+        match self.points / POINTS_PER_LOSS {
             0 | 1 => 0,
             count => facts.config.healthy_ms.saturating_mul(2u64.saturating_pow(count - 1)),
         }
@@ -57,7 +63,7 @@ impl History {
         self.requests.insert(group, Request { member, asked_ms: now_ms });
     }
 
-    /// Returns the request that has put or kept `member` in the lead, which it has had since `since_ms`.
+    /// Returns the request that has made or kept `member` the leader, which it has been since `since_ms`.
     fn request_for(
         &self,
         facts: &Facts,
@@ -66,6 +72,8 @@ impl History {
         since_ms: u64,
     ) -> Option<Request> {
         let request = *self.requests.get(&group)?;
+
+        // A member that has taken over only after the request had timed out was simply elected.
         let is_in_time = since_ms <= request.asked_ms + facts.config.request_ms();
         (request.member == member && is_in_time).then_some(request)
     }
@@ -76,9 +84,19 @@ impl History {
         request.map_or(0, |it| it.asked_ms + buggify::limit("leader-hold", HOLD_MS, 2_000))
     }
 
-    /// Records that the group's leader is no longer `before`. `group.led_since_ms` must still be the
-    /// time at which the last leader took over.
-    pub fn on_leader_changed(&mut self, facts: &Facts, group: &GroupState, before: NodeId) {
+    /// Records that the leader of `term` is handing the group over.
+    pub fn on_transfer(&mut self, group: GroupId, term: Term) {
+        self.transferred_in.insert(group, term);
+    }
+
+    /// `is_fit` returns whether a member has announced that it is able to lead.
+    pub(super) fn on_leader_changed(
+        &mut self,
+        facts: &Facts,
+        group: &GroupState,
+        before: NodeId,
+        is_fit: impl Fn(NodeId) -> bool,
+    ) {
         // The member has lost nothing until another one is elected. This follower may merely be cut off.
         if !group.has_leader() {
             self.vacated_by.insert(group.id(), before);
@@ -86,18 +104,20 @@ impl History {
         }
 
         let loser = self.vacated_by.remove(&group.id()).unwrap_or(before);
+        let is_transfer = self.transferred_in.remove(&group.id()) == Some(group.soft.term.prev());
         let is_requested =
             self.request_for(facts, group.id(), group.leader(), facts.now_ms).is_some();
         if loser.is_none() || loser == group.leader() || is_requested {
             return;
         }
+        let points = if is_transfer && is_fit(loser) { 1 } else { POINTS_PER_LOSS };
 
         let losses = self.losses.entry((group.id(), loser)).or_default();
         if facts.now_ms >= group.led_since_ms + PROVEN_MS {
             *losses = Losses::default();
         }
         if facts.now_ms - losses.latest_ms >= losses.wait_ms(facts) {
-            *losses = Losses { count: losses.count + 1, latest_ms: facts.now_ms };
+            *losses = Losses { points: losses.points + points, latest_ms: facts.now_ms };
         }
     }
 
@@ -115,6 +135,7 @@ impl History {
 
     pub fn forget(&mut self, group: GroupId) {
         self.vacated_by.remove(&group);
+        self.transferred_in.remove(&group);
         self.requests.remove(&group);
 
         let of_group = (group, NodeId::NONE)..=(group, NodeId(u64::MAX));

@@ -26,7 +26,9 @@ pub use succession::{Occasion, Situation, Unfit};
 
 use super::decision::Decisions;
 use super::facts::Facts;
-use crate::types::GroupId;
+use super::group_state::GroupState;
+use crate::types::{GroupId, NodeId};
+use candidacies::Rank;
 use succession::Choice;
 
 #[derive(Debug, Default)]
@@ -65,9 +67,7 @@ impl Leadership {
                 Prospect::KeepsLeading
             }
             Choice::Wait => {
-                if matches!(situation.occasion, Occasion::Review) {
-                    self.transfers.review_on_next_tick(facts, group);
-                }
+                self.transfers.review_on_next_tick(facts, group);
                 Prospect::Pending
             }
             Choice::Postpone { to, until_ms, delay } => {
@@ -80,6 +80,13 @@ impl Leadership {
                 if is_new { Prospect::NewSuccessor } else { Prospect::KeepsLeading }
             }
         }
+    }
+
+    /// Handles a change of the group's leader, which was `before`. `group.led_since_ms` must still be
+    /// the time at which the last leader took over.
+    pub fn on_leader_changed(&mut self, facts: &Facts, group: &GroupState, before: NodeId) {
+        let is_fit = |id| self.candidacies.rank(facts, group.id(), id) > Rank::Tiebreaker;
+        self.history.on_leader_changed(facts, group, before, is_fit);
     }
 
     /// Forgets a group that this member no longer hosts.

@@ -119,14 +119,16 @@ impl Leadership {
             let is_recent = now_ms < self.transfers.retry_at_ms(group.id(), id);
             if is_recent { self.transfers.attempts(group.id(), id) } else { 0 }
         };
-        let is_worth_trying = |id| {
-            // Two suspects would otherwise pass the group back and forth.
-            let would_pass_it_back = is_suspect(id) && keeps_losing(id);
-            recent_failures(id) == 0 && !would_pass_it_back
-        };
+        // Two suspects must not pass the group back and forth without a pause.
+        let is_new_leader = now_ms < group.led_since_ms + facts.config.healthy_ms;
+        let is_worth_trying = |id| recent_failures(id) == 0 && !(is_suspect(id) && is_new_leader);
+
+        // Each quorum check makes all followers inactive until they have replied again.
+        let ticks_since_check = facts.replica(group.id()).leader_silent_ticks().unwrap_or(0);
+        let expects_replies = ticks_since_check < facts.config.election_ticks / 2;
         let is_available = |peer: &&PeerStatus| {
             !peer.learner
-                && (peer.active || facts.is_present(peer.id))
+                && (peer.active || expects_replies && facts.is_present(peer.id))
                 && self.candidacies.may_succeed(facts, group.id(), peer.id)
                 && unfit.successors.as_ref().is_none_or(|only| only.contains(&peer.id))
                 && (is_awaited || is_worth_trying(peer.id))
@@ -150,7 +152,8 @@ impl Leadership {
             )
         };
         match status.progress.iter().filter(is_available).max_by_key(merit) {
-            Some(best) => Choice::Transfer { to: best.id, reason: unfit.reason },
+            Some(best) if best.active => Choice::Transfer { to: best.id, reason: unfit.reason },
+            Some(_) => Choice::Wait,
             None => Choice::Stay,
         }
     }

@@ -92,7 +92,7 @@ impl Leader {
     /// Lets this member take the leadership over from `loser` at `now_ms`.
     fn take_over(&mut self, loser: NodeId, now_ms: u64) {
         self.facts.now_ms = now_ms;
-        self.leadership.history.on_leader_changed(&self.facts, &self.group, loser);
+        self.leadership.on_leader_changed(&self.facts, &self.group, loser);
         self.leadership.transfers.forget(ROOT);
         self.group.led_since_ms = now_ms;
     }
@@ -190,14 +190,34 @@ fn the_wait_begins_again_when_the_member_returns_and_the_next_best_leads_meanwhi
 }
 
 #[test]
-fn neither_an_operators_transfers_nor_losses_before_a_day_in_the_lead_count() {
+fn a_transfer_counts_as_a_quarter_of_a_loss_unless_the_leader_was_unfit() {
+    for (is_stopping, transfers, wait_ms) in [(true, 2, 10_000), (false, 7, 0), (false, 8, 10_000)]
+    {
+        let mut leader = Leader::with_followers([90, 50]);
+        let candidacy = Candidacy { process: TWO.0, priority: 90, is_stopping };
+        leader.leadership.candidacies.on_candidacy(0, TWO, candidacy);
+
+        for _ in 0..transfers {
+            leader.leadership.history.on_transfer(ROOT, leader.group.soft.term.prev());
+            leader.take_over(TWO, 0);
+        }
+        let history = &leader.leadership.history;
+        assert_eq!(history.waits_until_ms(&leader.facts, &leader.group, TWO), wait_ms);
+    }
+}
+
+#[test]
+fn an_operators_transfer_is_no_loss() {
     let mut leader = Leader::with_followers([90, 50]);
-    for hour in 0..5 {
+    for hour in 0..10 {
         leader.leadership.history.on_chosen(hour * 3_600_000, ROOT, ME);
         leader.take_over(TWO, hour * 3_600_000);
     }
     assert_eq!(leader.leadership.history.waits_until_ms(&leader.facts, &leader.group, TWO), 0);
+}
 
+#[test]
+fn a_day_in_the_lead_erases_the_earlier_losses() {
     let mut leader = Leader::with_followers([90, 50]);
     for now_ms in [0, 10_000, 30_000, 25 * 3_600_000] {
         leader.take_over(TWO, now_ms);
