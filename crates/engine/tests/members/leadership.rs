@@ -113,13 +113,26 @@ fn a_diverged_replica_does_not_get_the_leadership_back() {
 fn a_distant_preferred_member_takes_over_under_steady_writes() {
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     let distant = cluster.others(leader)[0];
-    cluster.delay(leader, distant, 120);
-    cluster.delay(distant, leader, 120);
-    cluster.tell(distant, Action::SetLeaderPriority(90));
 
-    for _ in 0..500 {
+    // The checkers do not see an intercepted acknowledgement being sent.
+    cluster.disable_invariants();
+    cluster.intercepts =
+        |frame| carries(frame, |it| matches!(it.body, MessageBody::AppendReply { .. }));
+
+    for round in 0..600 {
+        if round == 50 {
+            cluster.tell(distant, Action::SetLeaderPriority(90));
+        }
         cluster.put(leader, ROOT, "k", "v");
         cluster.run(20);
+
+        // The distant member's acknowledgements take more than two ticks.
+        let now_ms = cluster.now_ms();
+        let arrived =
+            cluster.intercepted.extract_if(.., |it| it.from != distant || now_ms >= it.at_ms + 240);
+        for frame in Vec::from_iter(arrived) {
+            cluster.deliver(frame.from, frame.to, frame.message);
+        }
     }
     assert_eq!(cluster.leader(ROOT), Some(distant));
 }
