@@ -3,7 +3,7 @@
 
     rust_api.py DOC_DIRECTORY
 
-The directory holds the rustdoc JSON of rust-api.sh (Rust 1.95). The code imports every public path,
+The directory holds the rustdoc JSON of record/rust-api.sh (Rust 1.95). The code imports every public path,
 calls every function with its released signature, destructures every struct and variant, implements
 every trait and requires every implementation of a common trait.
 """
