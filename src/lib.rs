@@ -28,8 +28,8 @@ pub mod backup {
 #[doc(hidden)]
 pub use crate::compat::paths::*;
 
-/// Returns the root of the source tree, whichever package builds the unit tests.
+/// Returns the root of the source tree.
 #[cfg(test)]
 fn repository() -> &'static std::path::Path {
-    env!("CARGO_MANIFEST_DIR").trim_end_matches("/tests/unit").as_ref()
+    env!("CARGO_MANIFEST_DIR").as_ref()
 }

@@ -21,18 +21,7 @@ const SWITCH_DECLARATION: &str =
 const ALL_TESTS: &[&str] = &["--tests"];
 const FAST_SIMULATOR: &[&str] = &["--test", "sim", "--profile", "search"];
 /// The test targets that are tried, besides the libraries' unit tests.
-const TARGETS: [&str; 10] = [
-    "sim",
-    "server",
-    "kv",
-    "etcd_api",
-    "backup",
-    "engine",
-    "node",
-    "members",
-    "etcd_members",
-    "dst",
-];
+const TARGETS: [&str; 5] = ["sim", "node", "members", "etcd_members", "dst"];
 
 /// The simulator, or an executable with tests.
 pub struct Program {
