@@ -8,10 +8,9 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The source files and directories of the binaries, relative to the repository root.
-const SOURCES: [&str; 14] = [
+const SOURCES: [&str; 13] = [
     "Cargo.lock",
     "Cargo.toml",
-    "build.rs",
     "cli/Cargo.toml",
     "cli/build.rs",
     "cli/src",
@@ -26,13 +25,6 @@ const SOURCES: [&str; 14] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // In debug builds, enable debug assertions with a `cfg` flag instead of the profile's
-    // `debug-assertions` setting. That setting would also enable the checks that the standard
-    // library makes in its own unsafe code.
-    if env::var("PROFILE")? == "debug" {
-        println!("cargo:rustc-cfg=debug_assertions");
-    }
-
     compile_allocator()?;
 
     let rustc = Command::new(env::var("RUSTC")?).arg("--version").output()?;

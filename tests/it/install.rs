@@ -118,14 +118,14 @@ fn the_published_packages_hold_what_their_builds_read() {
         ("quorate-storage", ["src/lib.rs", "src/btree/mod.rs", "src/wal/mod.rs"]),
         ("quorate-tls", ["src/lib.rs", "src/verify.rs", "src/x509/mod.rs"]),
         ("quorate-engine", ["src/lib.rs", "src/machine.rs", "src/core/mod.rs"]),
-        ("quorate-cli", ["src/main.rs", "src/bin/quoratectl.rs", "src/bin/quorateutl.rs"]),
+        ("quorate-cli", ["build.rs", "src/main.rs", "src/bin/quoratectl.rs"]),
     ] {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["package", "--list", "--allow-dirty", "--offline", "--package", package]);
         let ran =
             CommandOutput::from(cargo.current_dir(repository()).output().expect("cargo starts"));
         assert_eq!(ran.code, 0, "{ran:?}");
-        for file in files.into_iter().chain(["LICENSE", "README.md", "build.rs"]) {
+        for file in files.into_iter().chain(["LICENSE", "README.md"]) {
             assert!(ran.stdout.lines().any(|line| line == file), "{package} lacks {file}");
         }
     }

@@ -56,9 +56,6 @@
 //! engine itself, as Quorate's etcd server does. TLS is the default Cargo feature `tls`.
 
 #![deny(missing_docs)]
-// build.rs passes `--cfg debug_assertions` to rustc, which triggers this lint. Doctests do not
-// inherit the workspace's lint settings, so allow the lint for them here.
-#![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 // The hidden modules serve Quorate's own crates, and programs written against release 0.2.0.
 #[doc(hidden)]

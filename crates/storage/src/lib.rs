@@ -35,9 +35,6 @@
 //! ```
 
 #![deny(missing_docs)]
-// build.rs passes `--cfg debug_assertions`, which triggers this lint. Doctests get that flag too,
-// but not the workspace's setting that allows the lint.
-#![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 pub mod btree;
 mod compat;
