@@ -76,6 +76,7 @@ mod compat;
 pub mod context;
 #[doc(hidden)]
 pub mod core;
+mod effects;
 pub mod extension;
 mod identity;
 #[doc(hidden)]

@@ -13,7 +13,7 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("crates/engine/src", "machine", "extension"),
     ("crates/engine/src", "extension", "apply"),
     ("crates/engine/src", "extension", "core"),
-    ("crates/engine/src", "workers", "core"),
+    ("crates/engine/src", "extension", "effects"),
     ("crates/engine/src/managed", "machine", "services"),
     ("crates/engine/src/managed", "services", "backup"),
     ("crates/engine/src/runtime", "frontend", "shared"),

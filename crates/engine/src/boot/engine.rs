@@ -4,7 +4,7 @@
 
 use crate::StateMachine;
 use crate::core::Core;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::io::DiskLock;
 use crate::types::{GroupId, StorageError};
 use crate::workers::apply::ApplyWorker;

@@ -3,10 +3,10 @@
 use super::action::{StopReason, Token};
 use super::events::Event;
 use super::facts::Facts;
+use crate::effects::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
 use crate::repair::{ApplyRepairJob, RepairEvent, RepairMessage, StoreRepairJob, WalRepairJob};
 use crate::types::{AlarmKind, ClusterCommand, Error, GroupId, LogIndex, Message, NodeId, Term};
-use crate::workers::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use quorate_raft::Input;
 use quorate_raft::types::message::SnapshotMeta;
 

@@ -16,12 +16,9 @@
 //! Start with [`action`] and [`effect`], the core's inputs and outputs, and then `dispatch`.
 
 // The inputs and outputs.
-pub mod action;
+pub use crate::effects::{action, effect, events};
 mod admission;
 pub mod config;
-mod disk_report;
-pub mod effect;
-pub mod events;
 
 // What the parts read and return.
 mod decision;
@@ -55,7 +52,7 @@ mod group;
 
 /// The state of a member's disks.
 pub mod full_disk {
-    pub use super::disk_report::DiskReport;
+    pub use crate::effects::disk_report::DiskReport;
 }
 
 /// The arithmetic of storage quotas.

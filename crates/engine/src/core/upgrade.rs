@@ -31,10 +31,10 @@ pub use super::config::UpgradeConfig;
 use super::decision::{Decision, Decisions};
 use super::facts::Facts;
 use super::group_state::GroupState;
+use crate::effects::jobs::ApplyWorkerJob;
 use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Error, NodeId};
-use crate::workers::jobs::ApplyWorkerJob;
 use quorate_raft::probes::probe;
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@ use super::opener::RecordSource;
 use crate::apply::policy::CheckpointPolicy;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
 use crate::{ApplyContext, StateMachine};

@@ -3,9 +3,9 @@
 use super::ApplyHooks;
 use super::opener::{FromTrees, Opener};
 use crate::StateMachine;
-use crate::core::action::Token;
 use crate::core::config::CoreConfig;
 use crate::core::{Admission, Core};
+use crate::effects::action::Token;
 use crate::io::Disk;
 use crate::types::{AlarmKind, GroupId, LogIndex, NodeId, RequestId, StorageError};
 use bytes::Bytes;

@@ -12,8 +12,8 @@
 //!
 //! The traits are mutually recursive with the types that they extend: a [`StateMachine`] names its
 //! hooks, and the hooks receive a `Core<M>`, an `Applier<M>`, batches and effects. Therefore
-//! `machine`, this module, `core`, `core::action`, `core::effect`, `apply` and `apply::batch` import
-//! each other. Data that does not depend on `M` belongs outside these files.
+//! `machine`, this module, `core`, `effects::action`, `effects::effect`, `apply` and `apply::batch`
+//! import each other. Data that does not depend on `M` belongs outside these files.
 
 mod apply;
 mod core;

@@ -6,7 +6,7 @@ use crate::apply::{Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
 use crate::codec::proposal::{decode_serde_proposal, encode_serde_proposal};
 use crate::core::config::CoreConfig;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::types::{Error, Proposal, RequestId, StorageError};
 use bytes::Bytes;
 use serde::Serialize;

@@ -5,7 +5,7 @@ use super::diverged::DivergedGroups;
 use super::log::Log;
 use super::metrics::Counters;
 use crate::GroupId;
-use crate::core::action::Action;
+use crate::effects::action::Action;
 use crate::io::Clock;
 use crate::managed::{AnyView, Diverged, Indexed, Managed, Request};
 use crate::multiraft::output::ApplyJob;

@@ -8,7 +8,7 @@ use super::lifecycle::Handle;
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
 use crate::codec::proposal::{decode_serde, encode_serde};
-use crate::core::action::{Action, Answer, AnswerOf, Token};
+use crate::effects::action::{Action, Answer, AnswerOf, Token};
 use crate::io::Mono;
 use crate::managed::{AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError};
 use crate::node::group::watch::{Commands, Watch};

@@ -1,6 +1,6 @@
 //! What a `Node` logs through `tracing`. An idle member logs nothing above the debug level.
 
-use crate::core::events::Event;
+use crate::effects::events::Event;
 use crate::io::{Clock, LogPermit, LogThrottle, Mono};
 use crate::multiraft::output::ApplyJob;
 use crate::runtime::readiness::Cause;

@@ -2,7 +2,7 @@
 
 use super::Node;
 use crate::cluster::membership::MembershipChange;
-use crate::core::action::{Action, AnswerOf};
+use crate::effects::action::{Action, AnswerOf};
 use crate::managed::{Answer, Request};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Member, Url};

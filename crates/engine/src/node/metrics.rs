@@ -2,7 +2,7 @@
 
 use super::{Node, Status};
 use crate::StateMachine;
-use crate::core::events::Event;
+use crate::effects::events::Event;
 use crate::managed::{GroupStatus, RequestError};
 use crate::metrics::{Histogram, Page, Type};
 use crate::runtime::Observation;

@@ -26,7 +26,7 @@ pub use error::{ExitError, StartError};
 pub use group::Group;
 pub use status::{Damage, Status};
 
-use crate::core::action::{Action, AnswerOf};
+use crate::effects::action::{Action, AnswerOf};
 use crate::managed::{MachineType, Request};
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{ClusterCommand, ClusterId, Member};

@@ -1,7 +1,7 @@
 //! A member's state, for operators.
 
 use super::Node;
-use crate::core::action::{Action, AnswerOf};
+use crate::effects::action::{Action, AnswerOf};
 use crate::io::file_sizes;
 use crate::io::threads::run_blocking;
 use crate::managed::{Answer, GroupStatus, Request, RequestError};

@@ -5,7 +5,7 @@
 use super::readiness::{CatchingUp, Cause};
 use super::shared::{Shared, lock};
 use super::{Frontend, Observation};
-use crate::core::action::Action;
+use crate::effects::action::Action;
 use crate::io::{TaskKind, biased_select, until};
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{Error, GroupId};

@@ -7,7 +7,7 @@ use crate::StateMachine;
 use crate::apply::snapshots::InstallStep;
 use crate::apply::{AppliedBatch, Applier};
 use crate::cluster::state::ClusterState;
-use crate::core::events::Event;
+use crate::effects::events::Event;
 use crate::extension::EffectOf;
 use crate::io::{Mono, TaskHandle};
 use crate::multiraft::output::ApplyJob;

@@ -22,7 +22,7 @@ use super::Frontend;
 use super::shared::{ExitReason, Shared, lock};
 use crate::boot::probation::Probation;
 use crate::cluster::state::ClusterState;
-use crate::core::action::Action;
+use crate::effects::action::Action;
 use crate::identity;
 use crate::io::{LogThrottle, Mono, biased_select, until};
 use crate::transport::{Hello, Refusal, Timeouts, UnknownCaller, Verdict, announce, roster};

@@ -15,7 +15,7 @@ use super::wake_queue::{AnswerSender, WakeBatch, WakeQueue, Wakeup};
 use crate::StateMachine;
 use crate::apply::Pressure;
 use crate::cluster::state::ClusterState;
-use crate::core::action::{Action, RequestResult, Token};
+use crate::effects::action::{Action, RequestResult, Token};
 use crate::extension::ErrorOf;
 use crate::io::Io;
 use crate::types::limits::PENDING_PROPOSALS_MAX;

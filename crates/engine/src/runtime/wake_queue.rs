@@ -7,7 +7,7 @@
 
 use super::mailbox::Mailbox;
 use crate::StateMachine;
-use crate::core::action::RequestResult;
+use crate::effects::action::RequestResult;
 use crate::io::yield_now;
 use quorate_raft::buggify;
 use std::sync::Arc;

@@ -8,16 +8,16 @@
 //!
 //! They are state machines without a clock or thread. Each owns its queue, its ordering,
 //! its back-pressure and its schedule. `next` returns the step that is due, and `step` runs it and
-//! returns the effects (`core::effect`). The driver decides only when a worker takes its next
+//! returns the effects (`effects::effect`). The driver decides only when a worker takes its next
 //! step: threads do so in production (`runtime::tasks`), and events in the simulator.
 
 pub mod apply;
 mod compaction;
 mod file_age;
-pub mod jobs;
 pub mod store;
 pub mod wal;
 
+pub use crate::effects::jobs;
 pub use apply::ApplyWorker;
 pub use store::StoreWorker;
 pub use wal::WalWorker;

@@ -1,12 +1,12 @@
 //! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
 //! snapshots to followers, installing fetched ones, scrubbing, and repairing pages.
 
-use super::jobs::ApplyWorkerJob;
-pub use super::jobs::StoreJob;
 use crate::StateMachine;
 use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
-use crate::core::action::Action;
-use crate::core::effect::Effect;
+use crate::effects::action::Action;
+use crate::effects::effect::Effect;
+use crate::effects::jobs::ApplyWorkerJob;
+pub use crate::effects::jobs::StoreJob;
 use crate::extension::opener::TransferError;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
 use crate::repair::{RangeFetch, RepairAction, RepairMessage, StoreRepairJob};

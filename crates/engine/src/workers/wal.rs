@@ -2,9 +2,9 @@
 //! queue is empty. A batch that does not fit on the disk blocks the queue, and is retried at the
 //! next `WalJob::Measure`.
 
-pub use super::jobs::WalJob;
 use crate::StateMachine;
-use crate::core::action::{Action, Token};
+use crate::effects::action::{Action, Token};
+pub use crate::effects::jobs::WalJob;
 use crate::multiraft::output::LogRead;
 use crate::repair::{RepairAction, WalRepairJob};
 use crate::types::{StorageError, limits};

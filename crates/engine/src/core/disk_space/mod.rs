@@ -32,12 +32,12 @@ pub use full_groups::Verdict;
 pub use quota::{NospaceAlarm, Pending, fits, is_roomy};
 
 use super::decision::{Decision, Decisions};
-use super::disk_report::DiskReport;
 use super::events::Event;
 use super::facts::Facts;
 use crate::apply::space::{SpacePolicy, StoreSpace};
+use crate::effects::disk_report::DiskReport;
+use crate::effects::jobs::{ApplyWorkerJob, WalJob};
 use crate::types::GroupId;
-use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use fetch_pause::FetchPause;
 use full_groups::FullGroup;
 use quorate_storage::wal::WalSpace;

@@ -11,10 +11,10 @@ use crate::core::placement::MoveStep;
 use crate::core::proposals::RequestKind;
 use crate::core::reads::Reader;
 use crate::core::{Core, Group, GroupStart, target_conf};
+use crate::effects::jobs::{ApplyWorkerJob, WalJob};
 use crate::extension::CoreHooks;
 use crate::types::placement::Placement;
 use crate::types::{ConfState, GroupId, LogIndex};
-use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
 

@@ -6,10 +6,10 @@ use crate::core::action::StopReason;
 use crate::core::decision::Decision;
 use crate::core::effect::Effect;
 use crate::core::events::Event;
+use crate::effects::jobs::{ApplyWorkerJob, WalJob};
 use crate::extension::CoreHooks;
 use crate::multiraft::output::{HostOutput, SoftState};
 use crate::types::{ConfState, GroupId};
-use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use quorate_raft::{Note, Role};
 
 impl<M: StateMachine> Core<M> {

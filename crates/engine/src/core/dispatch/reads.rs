@@ -8,9 +8,9 @@ use crate::core::Core;
 use crate::core::action::{AnswerOf, Token};
 use crate::core::effect::Effect;
 use crate::core::reads::{Reader, Waiting};
+use crate::effects::jobs::WalJob;
 use crate::extension::{CoreHooks, ReaderOf};
 use crate::types::{Entry, Error, GroupId, LogIndex};
-use crate::workers::jobs::WalJob;
 use quorate_raft::Input;
 
 impl<M: StateMachine> Core<M> {

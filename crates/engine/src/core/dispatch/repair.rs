@@ -8,6 +8,7 @@ use crate::core::effect::Effect;
 use crate::core::events::Event;
 use crate::core::repair::{Refusal, Subject, answer_entry_request, send_entries};
 use crate::core::snapshots::Fetches;
+use crate::effects::jobs::StoreJob;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::evicting_map::EvictingMap;
 use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
@@ -15,7 +16,6 @@ use crate::repair::{
     ApplyRepairJob, RepairAction, RepairMessage, ScrubConfig, StoreRepairJob, WalRepairJob,
 };
 use crate::types::{GroupId, LogIndex, NodeId, Term};
-use crate::workers::jobs::StoreJob;
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_raft::{Damage, Input};

@@ -8,9 +8,9 @@ use crate::core::action::{AnswerOf, Token};
 use crate::core::disk_space::{Pending, Verdict};
 use crate::core::effect::Effect;
 use crate::core::trim::Circumstances;
+use crate::effects::jobs::ApplyWorkerJob;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::types::{Entry, EntryKind, Error, GroupId, LogIndex, Message, MessageBody, Payload};
-use crate::workers::jobs::ApplyWorkerJob;
 use bytes::Bytes;
 
 impl<M: StateMachine> Core<M> {

@@ -6,8 +6,8 @@
 
 use crate::core::decision::{Decision, Decisions};
 use crate::core::facts::Facts;
+use crate::effects::jobs::ApplyWorkerJob;
 use crate::types::{GroupId, NodeId};
-use crate::workers::jobs::ApplyWorkerJob;
 use std::collections::BTreeMap;
 
 /// The delay starts at one election timeout, and doubles this many times.

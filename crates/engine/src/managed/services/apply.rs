@@ -3,7 +3,7 @@
 use super::{Diverged, Services};
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::extension::ApplyHooks;
 use crate::extension::opener::RecordSource;
 use crate::managed::backup::PinJob;

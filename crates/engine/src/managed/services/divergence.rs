@@ -6,7 +6,7 @@
 use super::message::Message;
 use super::{leader_of, send};
 use crate::core::Core;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::managed::Managed;
 use crate::types::{GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;

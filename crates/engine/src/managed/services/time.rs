@@ -1,8 +1,8 @@
 //! Reads the other members' clocks, reports those that are far off, and resets the time.
 
 use super::message::Message;
-use crate::core::action::Token;
 use crate::core::{Admission, Core};
+use crate::effects::action::Token;
 use crate::managed::clock::Reading;
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
 use crate::types::version::ClusterVersion;

@@ -6,8 +6,8 @@
 
 use super::Answer;
 use super::message::Message;
-use crate::core::action::{AnswerOf, Token};
 use crate::core::{Admission, Core};
+use crate::effects::action::{AnswerOf, Token};
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, NodeId};

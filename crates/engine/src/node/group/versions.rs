@@ -1,6 +1,6 @@
 //! The application's versions.
 
-use crate::core::action::{Action, AnswerOf};
+use crate::effects::action::{Action, AnswerOf};
 use crate::managed::{Answer, Needs, Operation, Request, RequestError, Versions};
 use crate::node::{Group, Node};
 use crate::types::version::ClusterVersion;

@@ -1,7 +1,7 @@
 //! Waiting for a group's changes, and following its applied commands.
 
 use crate::StateMachine;
-use crate::core::action::{Action, AnswerOf};
+use crate::effects::action::{Action, AnswerOf};
 use crate::io::biased_select;
 use crate::managed::RequestError;
 use crate::multiraft::output::BOOT_INDEX;

@@ -14,7 +14,7 @@ mod copies;
 
 use super::{ExitReason, Shared, lock};
 use crate::cluster::state::ClusterState;
-use crate::core::action::{Action, NotAdmitted};
+use crate::effects::action::{Action, NotAdmitted};
 use crate::identity;
 use crate::io::{Io, LogLimiter, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;

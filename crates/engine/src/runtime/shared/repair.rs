@@ -1,7 +1,7 @@
 //! Publishes a member's `RepairStatus` to its clients, and logs damage and repairs.
 
 use super::{ExitReason, Shared, lock};
-use crate::core::action::Action;
+use crate::effects::action::Action;
 use crate::repair::{RepairAction, RepairEvent, RepairStatus, ScrubConfig};
 use crate::runtime::Frontend;
 use crate::types::StorageError;

@@ -9,7 +9,7 @@ mod inline;
 pub(super) use inline::InlineApply;
 
 use super::Router;
-use crate::core::effect::{Effect, publish_into};
+use crate::effects::effect::{Effect, publish_into};
 use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::{Frontend, Observation};

@@ -8,8 +8,8 @@
 use super::apply_threads::InlineApply;
 use super::{LogEnds, Router};
 use crate::core::Core;
-use crate::core::action::Action;
-use crate::core::effect::Effect;
+use crate::effects::action::Action;
+use crate::effects::effect::Effect;
 use crate::io::{TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::runtime::shared::{ExitReason, lock};

@@ -5,9 +5,9 @@ use super::{ApplyWorker, Compacted, LentJob};
 use crate::StateMachine;
 use crate::apply::compaction::CompactionStep;
 use crate::apply::loan::Loan;
-use crate::core::action::Action;
-use crate::core::effect::{Effect, answer};
-use crate::core::events::Event;
+use crate::effects::action::Action;
+use crate::effects::effect::{Effect, answer};
+use crate::effects::events::Event;
 use crate::types::{GroupId, StorageError};
 use crate::workers::compaction::Running;
 

@@ -2,14 +2,14 @@
 
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
-use crate::core::action::Action;
-use crate::core::effect::Effect;
-use crate::core::events::Event;
+use crate::effects::action::Action;
+use crate::effects::effect::Effect;
+use crate::effects::events::Event;
+use crate::effects::jobs::StoreJob;
 use crate::extension::ApplyHooks;
 use crate::extension::opener::TransferError;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::{GroupId, NodeId, StorageError};
-use crate::workers::jobs::StoreJob;
 use quorate_raft::types::message::SnapshotMeta;
 
 impl<M: StateMachine> ApplyWorker<M> {

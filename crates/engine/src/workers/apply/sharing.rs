@@ -21,7 +21,7 @@ use crate::StateMachine;
 use crate::apply::catalogue::removable_groups;
 use crate::apply::loan::Loan;
 use crate::codec::command_batch;
-use crate::core::effect::Effect;
+use crate::effects::effect::Effect;
 use crate::multiraft::output::ApplyJob;
 use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::buggify;

@@ -1,7 +1,7 @@
 //! Feeds the member's `History` from its messages, and acts on what handshakes conclude from it.
 
 use super::Streams;
-use crate::core::action::Action;
+use crate::effects::action::Action;
 use crate::identity::{Conflict, History};
 use crate::io::Mono;
 use crate::multiraft::wire::NodeMessage;

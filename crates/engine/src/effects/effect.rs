@@ -15,6 +15,7 @@ use super::action::{
     Action, AnswerOf, INTERNAL_SEQ, NotAdmitted, RequestResult, StopReason, Token,
 };
 use super::events::Event;
+use super::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use crate::StateMachine;
 use crate::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::cluster::state::ClusterState;
@@ -23,7 +24,6 @@ use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::repair::WalRepairJob;
 use crate::types::{GroupId, LogIndex, NodeId};
-use crate::workers::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -110,7 +110,7 @@ impl<M: StateMachine> Effect<M> {
     /// Returns the effect's rank in the execution order of one iteration; lower ranks run first,
     /// and equal ranks keep their order. WAL jobs run late, so that messages and responses do not
     /// wait for the disk.
-    pub(super) fn sort_key(&self) -> u8 {
+    pub(crate) fn sort_key(&self) -> u8 {
         match self {
             Effect::Roles { .. } => 0,
             Effect::Send { .. } => 1,

@@ -72,7 +72,7 @@ pub enum ApplyWorkerJob {
 
 impl ApplyWorkerJob {
     /// Returns the group whose state the job needs.
-    pub(super) fn group(&self) -> Option<GroupId> {
+    pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
             ApplyWorkerJob::Pin { group, .. } => Some(*group),
             other => other.changes(),
@@ -82,7 +82,7 @@ impl ApplyWorkerJob {
     /// Returns the group whose state the job changes, or `None` if it changes no group's state.
     /// Loading an evicted group counts as a change, so that the load is queued in order with the
     /// group's other jobs.
-    pub(super) fn changes(&self) -> Option<GroupId> {
+    pub(crate) fn changes(&self) -> Option<GroupId> {
         match self {
             ApplyWorkerJob::Apply(job) => Some(job.group),
             ApplyWorkerJob::Install(ready) => Some(ready.group),

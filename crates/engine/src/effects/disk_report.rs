@@ -1,4 +1,5 @@
-//! The state of a member's disks, as the core reports it. `disk_space` decides what to do about it.
+//! The state of a member's disks, as the core reports it. `core::disk_space` decides what to do
+//! about it.
 
 use std::fmt;
 

@@ -393,10 +393,10 @@ pub struct MemberVersion {
 }
 
 impl MemberVersion {
-    pub(super) fn supports(&self, version: ClusterVersion) -> bool {
+    pub(crate) fn supports(&self, version: ClusterVersion) -> bool {
         self.supported.is_some_and(|supported| supported >= version)
     }
-    pub(super) fn has_prepared(&self, version: ClusterVersion) -> bool {
+    pub(crate) fn has_prepared(&self, version: ClusterVersion) -> bool {
         self.report.is_some_and(|report| report.prepared >= version)
     }
 }
@@ -404,4 +404,4 @@ impl MemberVersion {
 /// The lowest sequence number of the requests that the core makes itself. A lower sequence number
 /// belongs to a client request and equals its `Token`. The apply worker can therefore tell from an
 /// entry alone which client to answer, without asking the core.
-pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
+pub(crate) const INTERNAL_SEQ: u64 = 1 << 63;

@@ -185,7 +185,7 @@ impl Event {
     }
 }
 
-pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Event> {
+pub(crate) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Event> {
     let (before, now) = (&before.catalogue, &now.catalogue);
     let events = now.placements().filter_map(|(group, is)| {
         let was = before.placement(group)?;
@@ -205,7 +205,7 @@ pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Event> 
 }
 
 /// Returns the events for the membership and version changes between two cluster states.
-pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<Event> {
+pub(crate) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<Event> {
     let mut events = Vec::new();
     if after.version != before.version {
         events.push(Event::ClusterVersionRaised(after.version));
@@ -238,7 +238,7 @@ pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<Eve
 }
 
 /// Returns the events for the differences between two sets of alarms.
-pub(super) fn of_alarms(
+pub(crate) fn of_alarms(
     group: GroupId,
     before: &[(NodeId, AlarmKind)],
     after: &[(NodeId, AlarmKind)],
