@@ -64,16 +64,12 @@
 #[doc(hidden)]
 pub mod apply;
 #[doc(hidden)]
-pub mod backing;
-#[doc(hidden)]
 pub mod boot;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
 pub mod codec;
 mod compat;
-#[doc(hidden)]
-pub mod context;
 #[doc(hidden)]
 pub mod core;
 mod effects;
@@ -85,7 +81,6 @@ mod machine;
 #[doc(hidden)]
 #[allow(missing_docs, reason = "the public items are documented")]
 pub mod managed;
-mod memory;
 #[doc(hidden)]
 pub mod metrics;
 #[doc(hidden)]
@@ -95,8 +90,6 @@ mod node;
 pub mod repair;
 #[doc(hidden)]
 pub mod runtime;
-mod sessions;
-mod store_machine;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
@@ -106,17 +99,22 @@ pub mod types;
 #[doc(hidden)]
 pub mod workers;
 
+#[doc(hidden)]
+pub use machine::{backing, context};
+
 pub use bytes::Bytes;
 #[doc(inline)]
-pub use context::{Context, OpenContext, StoreDir};
-#[doc(inline)]
 pub use io::File as StoreFile;
+#[doc(inline)]
+pub use machine::context::{Context, OpenContext, StoreDir};
+pub use machine::memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
+pub use machine::sessions::{SessionId, Sessions};
+pub use machine::store::{InStore, Records, Restorer, StoreError, StoreMachine};
 pub use machine::{ApplyContext, StateMachine};
 #[doc(inline)]
 pub use managed::{
     GroupStatus, Indexed, PeerProgress, RequestError, VersionError, Versions, backup::BackupError,
 };
-pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
 pub use node::{
     Commands, Config, Connections, Damage, ExitError, Group, Node, PeerTls, StartError, Status,
     Watch,
@@ -124,8 +122,6 @@ pub use node::{
 #[doc(inline)]
 pub use quorate_raft::probes::probe;
 pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
-pub use sessions::{SessionId, Sessions};
-pub use store_machine::{InStore, Records, Restorer, StoreError, StoreMachine};
 #[doc(inline)]
 pub use types::version::ClusterVersion;
 #[doc(inline)]

@@ -1,11 +1,20 @@
-//! The trait that an application implements to have its state replicated.
+//! What an application implements to have its state replicated.
+//!
+//! The engine runs a [`StateMachine`]. `memory` and `store` have two simpler traits, each with an
+//! adapter that implements it. The other modules have the types in the three traits' signatures.
 
-use crate::backing::{Backing, Restore};
-use crate::context::OpenContext;
+pub mod backing;
+pub mod context;
+pub mod memory;
+pub mod sessions;
+pub mod store;
+
 use crate::extension::CoreHooks;
-use crate::sessions::Sessions;
 use crate::types::{GroupId, LogIndex, StorageError, Term};
+use backing::{Backing, Restore};
+use context::OpenContext;
 use quorate_storage::btree::{Tree, TreeKind};
+use sessions::Sessions;
 use std::fmt::Debug;
 
 /// The position in the Raft log of the command that is being applied.

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The imports that close the cycles which ARCHITECTURE.md names, as (directory, from, to).
 const KNOWN: &[(&str, &str, &str)] = &[
-    ("crates/engine/src", "backing", "extension"),
     ("crates/engine/src", "machine", "extension"),
     ("crates/engine/src", "extension", "apply"),
     ("crates/engine/src", "extension", "core"),

@@ -12,9 +12,9 @@
 
 use super::machine_type::AnyMachine;
 use crate::boot::state_dir::{STATE_DIR, remove_all};
-use crate::context::StoreDir;
 use crate::extension::opener::{InUse, Replica, Source};
 use crate::io::Disk;
+use crate::machine::context::StoreDir;
 use crate::runtime::lock;
 use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;

@@ -7,9 +7,9 @@ use super::sessions::{Session, SessionTable};
 use super::timers::Summary;
 use super::{Command, Indexed, Operation, Reply, RequestError, Services, Stamp};
 use crate::apply::UNKNOWN_HASH;
-use crate::backing::Backing;
-use crate::context::OpenContext;
 use crate::extension::opener::Source;
+use crate::machine::backing::Backing;
+use crate::machine::context::OpenContext;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, SessionId, StateMachine};
@@ -394,7 +394,7 @@ impl StateMachine for Managed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::tests::Blob;
+    use crate::machine::memory::tests::Blob;
     use crate::{InMemory, Term};
     use quorate_storage::btree::Store;
 

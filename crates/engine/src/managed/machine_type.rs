@@ -5,9 +5,9 @@
 
 use super::VersionError;
 use crate::apply::known_trees::SERVICES_TREE;
-use crate::backing::{Backing, Restore};
 use crate::codec::proposal::decode_serde;
-use crate::context::OpenContext;
+use crate::machine::backing::{Backing, Restore};
+use crate::machine::context::OpenContext;
 use crate::types::{GroupId, StorageError};
 use crate::{ApplyContext, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};

@@ -4,7 +4,7 @@ use super::*;
 use crate::InMemory;
 use crate::apply::Pressure;
 use crate::io::{BoxFuture, BoxFutureRef, Connection, Listener, Net, tokio_backend, until};
-use crate::memory::tests::Blob;
+use crate::machine::memory::tests::Blob;
 use crate::runtime::ViewOf;
 use crate::runtime::slots::GroupSlot;
 use crate::transport::DirectoryMark;

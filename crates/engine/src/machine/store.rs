@@ -1,7 +1,7 @@
 //! State machines that keep their state in a store of their own, such as SQLite.
 
-use crate::backing::{Backing, Restore};
-use crate::context::{Context, OpenContext, StoreDir};
+use super::backing::{Backing, Restore};
+use super::context::{Context, OpenContext, StoreDir};
 use crate::extension::opener::{RecordSink, RecordSource, TransferError};
 use crate::types::{LogIndex, StorageError};
 use crate::{ApplyContext, Sessions, StateMachine};

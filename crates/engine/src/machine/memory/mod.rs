@@ -3,7 +3,7 @@
 mod entry_gate;
 mod image;
 
-use crate::backing::Backing;
+use crate::machine::backing::Backing;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, OpenContext, Sessions, StateMachine};
 use entry_gate::{ClosedGate, EntryGate};

@@ -1,6 +1,6 @@
 //! What `InMemory` and `InStore` need from a member beyond the methods of `StateMachine`.
 
-use crate::context::{Context, StoreDir};
+use super::context::{Context, StoreDir};
 use crate::extension::opener::{RecordSink, RecordSource};
 use crate::types::{LogIndex, StorageError};
 
