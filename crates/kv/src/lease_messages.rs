@@ -4,6 +4,8 @@ use super::types::limits::RENEWAL_BATCH_MAX;
 use super::types::{GroupId, LeaseId, RequestId};
 use bytes::BufMut;
 use bytes::{Bytes, BytesMut};
+use quorate_engine::codec::encoding::{Encoding, List, Nested, Zigzag};
+use quorate_engine::codec::table::{Versioned, wire_table};
 use quorate_engine::codec::varint::{put_bool, put_varint, put_zigzag};
 use quorate_engine::codec::{DecodeError, Reader};
 use quorate_engine::multiraft::wire::{EXTENSION_TAGS, put_request, read_request};
@@ -41,6 +43,16 @@ pub enum LeaseOutcome {
     Renewed(Vec<i64>),
 }
 
+wire_table! {
+    enum LeaseOutcome {
+        0 => NotLeader, since ClusterVersion::V1;
+        1 => Unconfirmed, since ClusterVersion::V1;
+        2 => Known { granted_seconds: Zigzag, remaining_seconds: Zigzag }, since ClusterVersion::V1;
+        3 => Renewed(ttls: Batch), since ClusterVersion::V4;
+    }
+}
+
+// `LeaseMessage` has no table, because `Request` and `Renew` share a tag and differ in a later byte.
 const REQUEST: u8 = EXTENSION_TAGS[0];
 const REPLY: u8 = EXTENSION_TAGS[1];
 /// Takes the place of a request's `renew` flag if more leases follow.
@@ -51,9 +63,9 @@ impl LeaseMessage {
     #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
         match self {
-            LeaseMessage::Renew { .. }
-            | LeaseMessage::Reply { outcome: LeaseOutcome::Renewed(_), .. } => ClusterVersion::V4,
-            LeaseMessage::Request { .. } | LeaseMessage::Reply { .. } => ClusterVersion::V1,
+            LeaseMessage::Request { .. } => ClusterVersion::V1,
+            LeaseMessage::Renew { .. } => ClusterVersion::V4,
+            LeaseMessage::Reply { outcome, .. } => outcome.since(),
         }
     }
 
@@ -77,21 +89,7 @@ impl LeaseMessage {
                 put_varint(&mut out, leases.len() as u64 - 1);
                 leases[1..].iter().for_each(|lease| put_zigzag(&mut out, lease.0));
             }
-            LeaseMessage::Reply { outcome: LeaseOutcome::Renewed(ttls), .. } => {
-                out.put_u8(3);
-                put_varint(&mut out, ttls.len() as u64);
-                ttls.iter().for_each(|ttl| put_zigzag(&mut out, *ttl));
-            }
-            LeaseMessage::Reply { outcome: LeaseOutcome::NotLeader, .. } => out.put_u8(0),
-            LeaseMessage::Reply { outcome: LeaseOutcome::Unconfirmed, .. } => out.put_u8(1),
-            LeaseMessage::Reply {
-                outcome: LeaseOutcome::Known { granted_seconds, remaining_seconds },
-                ..
-            } => {
-                out.put_u8(2);
-                put_zigzag(&mut out, *granted_seconds);
-                put_zigzag(&mut out, *remaining_seconds);
-            }
+            LeaseMessage::Reply { outcome, .. } => Nested::put(outcome, &mut out),
         }
         out.freeze()
     }
@@ -107,7 +105,7 @@ impl LeaseMessage {
                     LeaseMessage::Request { group, id, lease, renew: flag == 1 }
                 }
                 (first, MORE_LEASES) => {
-                    let more = read_batch(r)?.into_iter().map(LeaseId);
+                    let more = Batch::read(r, "lease")?.into_iter().map(LeaseId);
                     LeaseMessage::Renew {
                         group,
                         id,
@@ -116,20 +114,7 @@ impl LeaseMessage {
                 }
                 _ => return Err(r.error("keepalive")),
             },
-            REPLY => LeaseMessage::Reply {
-                group,
-                id,
-                outcome: match r.u8("lease outcome")? {
-                    0 => LeaseOutcome::NotLeader,
-                    1 => LeaseOutcome::Unconfirmed,
-                    2 => LeaseOutcome::Known {
-                        granted_seconds: r.zigzag("granted seconds")?,
-                        remaining_seconds: r.zigzag("remaining seconds")?,
-                    },
-                    3 => LeaseOutcome::Renewed(read_batch(r)?),
-                    _ => return Err(r.error("lease outcome")),
-                },
-            },
+            REPLY => LeaseMessage::Reply { group, id, outcome: Nested::read(r, "outcome")? },
             _ => return Err(r.error("kind of lease message")),
         };
         r.finish()?;
@@ -137,10 +122,19 @@ impl LeaseMessage {
     }
 }
 
-fn read_batch(r: &mut Reader<'_>) -> Result<Vec<i64>, DecodeError> {
-    match r.count(1, "number of leases")? {
-        count @ 1..=RENEWAL_BATCH_MAX => (0..count).map(|_| r.zigzag("lease or TTL")).collect(),
-        _ => Err(r.error("number of leases")),
+/// The encoding of the leases or the TTLs of a renewal: a list of 1 to `RENEWAL_BATCH_MAX` numbers.
+struct Batch;
+
+impl Encoding<Vec<i64>> for Batch {
+    fn put(numbers: &Vec<i64>, out: &mut BytesMut) {
+        List::<Zigzag, 1>::put(numbers, out);
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Vec<i64>, DecodeError> {
+        match r.count(1, "number of leases")? {
+            count @ 1..=RENEWAL_BATCH_MAX => (0..count).map(|_| r.zigzag(what)).collect(),
+            _ => Err(r.error("number of leases")),
+        }
     }
 }
 

@@ -3,8 +3,8 @@
 use super::encoding::{Encoding, Nested};
 pub(crate) use super::encoding::{any_bytes as bytes, any_number as number};
 use crate::types::{
-    ConfChange, ConfChangeKind, ConfState, Entry, GroupId, Incarnation, Member, Message,
-    MessageBody, NodeId, Term,
+    ConfChange, ConfChangeKind, ConfState, Entry, GroupId, Member, Message, MessageBody, NodeId,
+    Term,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -59,22 +59,7 @@ pub fn message() -> impl Strategy<Value = Message> {
 }
 
 pub fn member() -> impl Strategy<Value = Member> {
-    (
-        node(),
-        ".{0,8}",
-        vec(".{0,12}", 0..3),
-        vec(".{0,12}", 0..3),
-        any::<bool>(),
-        proptest::option::of(any::<u64>()),
-    )
-        .prop_map(|(id, name, peer_urls, client_urls, is_learner, incarnation)| Member {
-            id,
-            name,
-            peer_urls,
-            client_urls,
-            is_learner,
-            incarnation: incarnation.map(Incarnation),
-        })
+    <Nested as Encoding<Member>>::arbitrary()
 }
 
 pub fn conf_change() -> impl Strategy<Value = ConfChange> {

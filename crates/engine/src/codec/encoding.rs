@@ -4,10 +4,10 @@
 //! one type can have several encodings: a `u64` is a `Varint` if it counts, and a `Fixed64` if it is
 //! random.
 
-use super::varint::{put_bool, put_bytes, put_varint};
+use super::varint::{put_bool, put_bytes, put_varint, put_zigzag};
 use super::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
-use crate::types::{GroupId, LogIndex, NodeId, Term};
+use crate::types::{ClusterId, GroupId, Incarnation, LogIndex, NodeId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 #[cfg(test)]
 use proptest::prelude::{BoxedStrategy, Strategy, any};
@@ -17,12 +17,12 @@ use std::fmt::Debug;
 use std::marker::PhantomData;
 
 /// A type that can be a field of a message. Property tests need these bounds.
-pub(crate) trait Value: Clone + Debug + 'static {}
+pub trait Value: Clone + Debug + 'static {}
 
 impl<T: Clone + Debug + 'static> Value for T {}
 
 /// One way to encode values of type `T`.
-pub(crate) trait Encoding<T: Value> {
+pub trait Encoding<T: Value> {
     /// Appends `value`.
     fn put(value: &T, out: &mut BytesMut);
 
@@ -35,10 +35,10 @@ pub(crate) trait Encoding<T: Value> {
 }
 
 /// The encoding that a struct or an enum declares for itself, usually in its own `wire_table!`.
-pub(crate) struct Nested;
+pub struct Nested;
 
 /// An unsigned number in LEB128.
-pub(crate) struct Varint;
+pub struct Varint;
 
 impl<T: Number<u64>> Encoding<T> for Varint {
     #[inline]
@@ -57,8 +57,48 @@ impl<T: Number<u64>> Encoding<T> for Varint {
     }
 }
 
+/// A `Varint` for a type of fewer than 64 bits. The decoder refuses a number that does not fit.
+pub struct NarrowVarint;
+
+impl<T: Value + Copy + Into<u64> + TryFrom<u64>> Encoding<T> for NarrowVarint {
+    fn put(value: &T, out: &mut BytesMut) {
+        put_varint(out, (*value).into());
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<T, DecodeError> {
+        let too_large = r.error(what);
+        T::try_from(r.varint(what)?).map_err(|_| too_large)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<T> {
+        let shorten = |number: u64| (0..64).find_map(|shift| T::try_from(number >> shift).ok());
+        any_number().prop_filter_map("one bit always fits", shorten).boxed()
+    }
+}
+
+/// A signed number as a zigzag varint.
+pub struct Zigzag;
+
+impl<T: Number<i64>> Encoding<T> for Zigzag {
+    #[inline]
+    fn put(value: &T, out: &mut BytesMut) {
+        put_zigzag(out, value.get());
+    }
+
+    #[inline]
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<T, DecodeError> {
+        r.zigzag(what).map(T::new)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<T> {
+        any::<i64>().prop_map(T::new).boxed()
+    }
+}
+
 /// A number in one byte.
-pub(crate) struct Byte;
+pub struct Byte;
 
 impl<T: Number<u8>> Encoding<T> for Byte {
     #[inline]
@@ -78,7 +118,7 @@ impl<T: Number<u8>> Encoding<T> for Byte {
 }
 
 /// A number in 4 bytes, little-endian.
-pub(crate) struct Fixed32;
+pub struct Fixed32;
 
 impl<T: Number<u32>> Encoding<T> for Fixed32 {
     #[inline]
@@ -98,7 +138,7 @@ impl<T: Number<u32>> Encoding<T> for Fixed32 {
 }
 
 /// A number in 8 bytes, little-endian.
-pub(crate) struct Fixed64;
+pub struct Fixed64;
 
 impl<T: Number<u64>> Encoding<T> for Fixed64 {
     #[inline]
@@ -118,7 +158,7 @@ impl<T: Number<u64>> Encoding<T> for Fixed64 {
 }
 
 /// A boolean in one byte, 0 or 1.
-pub(crate) struct Flag;
+pub struct Flag;
 
 impl Encoding<bool> for Flag {
     #[inline]
@@ -138,7 +178,7 @@ impl Encoding<bool> for Flag {
 }
 
 /// A variant of an enum without fields, as its number in one byte.
-pub(crate) struct Variant;
+pub struct Variant;
 
 impl<T: Numbered + Value> Encoding<T> for Variant {
     #[inline]
@@ -158,7 +198,7 @@ impl<T: Numbered + Value> Encoding<T> for Variant {
 }
 
 /// A length and that many bytes. Decoding does not copy them.
-pub(crate) struct ByteString;
+pub struct ByteString;
 
 impl Encoding<Bytes> for ByteString {
     #[inline]
@@ -177,9 +217,27 @@ impl Encoding<Bytes> for ByteString {
     }
 }
 
+/// A length and that many bytes of UTF-8.
+pub struct Text;
+
+impl Encoding<String> for Text {
+    fn put(value: &String, out: &mut BytesMut) {
+        put_bytes(out, value.as_bytes());
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<String, DecodeError> {
+        r.string(what)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<String> {
+        ".{0,12}".boxed()
+    }
+}
+
 /// A count and that many elements in the encoding `E`. No element may be shorter than `BYTES_MIN`,
 /// because the decoder uses it to reject a count that the input cannot hold.
-pub(crate) struct List<E, const BYTES_MIN: usize>(PhantomData<E>);
+pub struct List<E, const BYTES_MIN: usize>(PhantomData<E>);
 
 impl<T: Value, E: Encoding<T>, const BYTES_MIN: usize> Encoding<Vec<T>> for List<E, BYTES_MIN> {
     #[inline]
@@ -202,7 +260,7 @@ impl<T: Value, E: Encoding<T>, const BYTES_MIN: usize> Encoding<Vec<T>> for List
 }
 
 /// 0 for `None`, or 1 and the value in the encoding `E`.
-pub(crate) struct Optional<E>(PhantomData<E>);
+pub struct Optional<E>(PhantomData<E>);
 
 impl<T: Value, E: Encoding<T>> Encoding<Option<T>> for Optional<E> {
     #[inline]
@@ -225,7 +283,7 @@ impl<T: Value, E: Encoding<T>> Encoding<Option<T>> for Optional<E> {
 }
 
 /// The content of a `Box`, in the encoding `E`.
-pub(crate) struct Boxed<E>(PhantomData<E>);
+pub struct Boxed<E>(PhantomData<E>);
 
 impl<T: Value, E: Encoding<T>> Encoding<Box<T>> for Boxed<E> {
     #[inline]
@@ -288,7 +346,7 @@ where
 }
 
 /// The integer type `N`, or a newtype of it.
-pub(crate) trait Number<N>: Value {
+pub trait Number<N>: Value {
     fn new(number: N) -> Self;
     fn get(&self) -> N;
 }
@@ -302,9 +360,37 @@ impl<N: Copy + Value> Number<N> for N {
     }
 }
 
+/// A signed number can be sent as its two's complement.
+impl Number<u64> for i64 {
+    fn new(number: u64) -> i64 {
+        number as i64
+    }
+    fn get(&self) -> u64 {
+        *self as u64
+    }
+}
+
+impl Number<u64> for ClusterId {
+    fn new(number: u64) -> ClusterId {
+        ClusterId(number)
+    }
+    fn get(&self) -> u64 {
+        self.0
+    }
+}
+
 impl Number<u64> for GroupId {
     fn new(number: u64) -> GroupId {
         GroupId(number)
+    }
+    fn get(&self) -> u64 {
+        self.0
+    }
+}
+
+impl Number<u64> for Incarnation {
+    fn new(number: u64) -> Incarnation {
+        Incarnation(number)
     }
     fn get(&self) -> u64 {
         self.0

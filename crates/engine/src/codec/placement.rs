@@ -2,12 +2,17 @@
 //! are in declaration order, numbers are varints, and a set of members is a count followed by the
 //! IDs.
 
+use super::encoding::{Encoding, Flag, NarrowVarint, Nested, Optional, Text, Variant, Varint};
 use super::group::{decode_load, encode_load};
 use super::reader::{DecodeError, Reader};
+use super::table::wire_table;
 use super::varint::{put_bool, put_bytes, put_varint};
+use crate::types::group::LoadId;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason, Site, Stage};
-use crate::types::{GroupId, LogIndex, NodeId, Term};
+use crate::types::{LogIndex, NodeId, Term};
 use bytes::{BufMut, BytesMut};
+#[cfg(test)]
+use proptest::prelude::{BoxedStrategy, Strategy};
 use quorate_raft::types::variants::{Numbered, numbered};
 
 numbered!(Reason {
@@ -36,10 +41,6 @@ fn member(r: &mut Reader<'_>) -> Result<NodeId, DecodeError> {
 
 fn index(r: &mut Reader<'_>) -> Result<LogIndex, DecodeError> {
     r.varint("index").map(LogIndex)
-}
-
-fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
-    r.varint("weight")?.try_into().map_err(|_| r.error("a weight of 16 bits"))
 }
 
 /// Appends a placement. Nothing may follow it in the buffer: its last field, `weight`, is omitted
@@ -79,7 +80,7 @@ pub fn decode_placement(r: &mut Reader<'_>) -> Result<Placement, DecodeError> {
         moves: r.varint("moves")?,
         mover: Term(r.varint("term")?),
         cleared: (index(r)?, Term(r.varint("term")?)),
-        weight: if r.remaining() > 0 { weight(r)? } else { 0 },
+        weight: if r.remaining() > 0 { NarrowVarint::read(r, "a weight of 16 bits")? } else { 0 },
     })
 }
 
@@ -95,89 +96,71 @@ pub fn decode_site(r: &mut Reader<'_>) -> Result<Site, DecodeError> {
     Ok(Site { zone: r.string("zone")?, is_drained: r.bool("drained")?, is_full: r.bool("full")? })
 }
 
+wire_table! {
+    enum PlaceCommand {
+        1 => Create {
+            name: Text,
+            quota_bytes: Varint,
+            load: OptionalLoad,
+            copies: Varint,
+            away: MemberSet,
+        };
+        2 => Want { group: Varint, copies: Varint, pins: MemberSet };
+        3 => Mark {
+            member: Varint,
+            zone: Optional<Text>,
+            is_drained: Optional<Flag>,
+            is_full: Optional<Flag>,
+        };
+        4 => Move { group: Varint, moves: Varint, target: MemberSet, reason: Variant };
+        5 => Report { group: Varint, moves: Varint, term: Varint, index: Varint, stage: Variant };
+        6 => Forgotten { group: Varint, member: Varint, at: Varint };
+        7 => Weigh { group: Varint, weight: NarrowVarint };
+    }
+}
+
 /// Appends a placement command, starting with its tag.
 pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
-    match command {
-        PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
-            put_varint(out, 1);
-            put_bytes(out, name.as_bytes());
-            put_varint(out, *quota_bytes);
-            encode_load(*load, out);
-            put_varint(out, *copies);
-            encode_members(away, out);
-        }
-        PlaceCommand::Want { group, copies, pins } => {
-            put_numbers(out, &[2, group.0, *copies]);
-            encode_members(pins, out);
-        }
-        PlaceCommand::Mark { member, zone, is_drained, is_full } => {
-            put_numbers(out, &[3, member.0]);
-            put_bool(out, zone.is_some());
-            if let Some(zone) = zone {
-                put_bytes(out, zone.as_bytes());
-            }
-            for mark in [is_drained, is_full] {
-                put_bool(out, mark.is_some());
-                if let Some(mark) = mark {
-                    put_bool(out, *mark);
-                }
-            }
-        }
-        PlaceCommand::Move { group, moves, target, reason } => {
-            put_numbers(out, &[4, group.0, *moves]);
-            encode_members(target, out);
-            out.put_u8(reason.number());
-        }
-        PlaceCommand::Report { group, moves, term, index, stage } => {
-            put_numbers(out, &[5, group.0, *moves, term.0, index.0]);
-            out.put_u8(stage.number());
-        }
-        PlaceCommand::Weigh { group, weight } => {
-            put_numbers(out, &[7, group.0, u64::from(*weight)])
-        }
-        PlaceCommand::Forgotten { group, member, at } => {
-            put_numbers(out, &[6, group.0, member.0, at.0]);
-        }
-    }
+    Nested::put(command, out);
 }
 
 /// Decodes what `encode_place` wrote.
 pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
-    let group = |r: &mut Reader<'_>| r.varint("group id").map(GroupId);
-    Ok(match r.varint("placement command")? {
-        1 => PlaceCommand::Create {
-            name: r.string("group's name")?,
-            quota_bytes: r.varint("quota")?,
-            load: decode_load(r)?,
-            copies: r.varint("copies")?,
-            away: decode_members(r)?,
-        },
-        2 => PlaceCommand::Want {
-            group: group(r)?,
-            copies: r.varint("copies")?,
-            pins: decode_members(r)?,
-        },
-        3 => PlaceCommand::Mark {
-            member: member(r)?,
-            zone: r.option("zone flag", |r| r.string("zone"))?,
-            is_drained: r.option("drained flag", |r| r.bool("drained"))?,
-            is_full: r.option("full flag", |r| r.bool("full"))?,
-        },
-        4 => PlaceCommand::Move {
-            group: group(r)?,
-            moves: r.varint("moves")?,
-            target: decode_members(r)?,
-            reason: r.variant("reason", "a known reason")?,
-        },
-        5 => PlaceCommand::Report {
-            group: group(r)?,
-            moves: r.varint("moves")?,
-            term: Term(r.varint("term")?),
-            index: index(r)?,
-            stage: r.variant("stage", "a known stage")?,
-        },
-        6 => PlaceCommand::Forgotten { group: group(r)?, member: member(r)?, at: index(r)? },
-        7 => PlaceCommand::Weigh { group: group(r)?, weight: weight(r)? },
-        _ => return Err(r.error("a known placement command")),
-    })
+    Nested::read(r, "placement command")
+}
+
+/// The encoding of `encode_members`.
+struct MemberSet;
+
+impl Encoding<Members> for MemberSet {
+    fn put(members: &Members, out: &mut BytesMut) {
+        encode_members(members, out);
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Members, DecodeError> {
+        decode_members(r)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Members> {
+        proptest::collection::btree_set(Varint::arbitrary(), 0..4).boxed()
+    }
+}
+
+/// The encoding of `encode_load`.
+struct OptionalLoad;
+
+impl Encoding<Option<LoadId>> for OptionalLoad {
+    fn put(load: &Option<LoadId>, out: &mut BytesMut) {
+        encode_load(*load, out);
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Option<LoadId>, DecodeError> {
+        decode_load(r)
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Option<LoadId>> {
+        proptest::option::of(Varint::arbitrary().prop_map(LoadId)).boxed()
+    }
 }

@@ -1,9 +1,13 @@
 use super::arbitrary as any_of;
+use super::encoding::{Encoding, Nested};
 use super::frame::{FRAME_HEADER_BYTES, frame_bytes_missing, put_frame, split_frame};
 use super::member::{decode_member, encode_member};
+use super::proposal::{decode_cluster_command, encode_cluster_command};
 use super::raft::*;
 use super::varint::{put_varint, put_zigzag, split_varint, varint_len};
 use super::{DecodeError, Reader};
+use crate::types::ClusterCommand;
+use crate::types::group::LoadId;
 use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -49,6 +53,11 @@ fn canonical<T>(
         prop_assert_eq!(&encoded(&value, encode), bytes);
     }
     Ok(())
+}
+
+fn decode_tagged_command(r: &mut Reader<'_>) -> Result<ClusterCommand, DecodeError> {
+    let tag = r.u8("tag")?;
+    decode_cluster_command(tag, r)?.ok_or(r.error("a cluster command"))
 }
 
 /// Changes a few bytes of an encoded value. The result gets further into a decoder than random
@@ -103,6 +112,16 @@ proptest! {
     }
 
     #[test]
+    fn cluster_commands_round_trip_and_damaged_ones_never_panic(
+        command in <Nested as Encoding<ClusterCommand>>::arbitrary(),
+        changes in vec((any::<usize>(), any::<u8>()), 1..4),
+    ) {
+        round_trip(&command, encode_cluster_command, decode_tagged_command)?;
+        let bytes = damaged(encoded(&command, encode_cluster_command), &changes);
+        let _ = decoded(&bytes, decode_tagged_command);
+    }
+
+    #[test]
     fn garbage_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         canonical(&bytes, encode_conf_state, decode_conf_state)?;
@@ -146,6 +165,20 @@ proptest! {
         prop_assert!(buf.is_empty());
         prop_assert_eq!(got, payloads);
     }
+}
+
+#[test]
+fn a_load_without_an_id_has_a_tag_of_its_own() {
+    let cases: [(u64, &[u8]); 2] = [(0, &[18, 1, b'a', 5]), (7, &[22, 1, b'a', 5, 7])];
+    for (id, bytes) in cases {
+        let load = LoadId(id);
+        let command = ClusterCommand::CreateToLoad { name: "a".into(), quota_bytes: 5, load };
+        assert_eq!(encoded(&command, encode_cluster_command), bytes);
+        assert_eq!(decoded(&Bytes::from(bytes), decode_tagged_command), Ok(command));
+    }
+
+    let zero_with_the_other_tag = Bytes::from_static(&[22, 1, b'a', 5, 0]);
+    assert!(decoded(&zero_with_the_other_tag, decode_tagged_command).is_err());
 }
 
 #[test]

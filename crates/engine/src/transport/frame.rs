@@ -4,31 +4,16 @@
 //! opaque non-Raft message, or the timestamps of a ping or pong. Messages of all groups share a
 //! frame, so that a thousand idle groups cost one packet.
 
-use super::handshake::{
-    Hello, HelloReply, Verdict, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
-};
-use crate::codec::encoding::{Encoding, Fixed64, Nested, Varint};
-use crate::codec::member::{decode_member, encode_member};
+use super::handshake::{Hello, HelloReply};
+use crate::codec::encoding::{Encoding, Fixed32, Fixed64, List, Nested, Text, Varint};
 use crate::codec::raft::{MESSAGE_BYTES_MIN, decode_message, encode_message};
 use crate::codec::table::{Versioned, wire_table};
-use crate::codec::varint::{put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Member, Message, MessageBody};
 use bytes::{BufMut, Bytes, BytesMut};
 #[cfg(test)]
 use proptest::prelude::{BoxedStrategy, Strategy};
-
-/// Tags of the handshake frames, which appear only at the start of a stream. Checking the tag is
-/// the first step in distinguishing a peer from other clients, such as a browser.
-const HELLO: u8 = 0x51;
-const HELLO_REPLY: u8 = 0x52;
-/// Tags of the member list request and its reply, which use a connection of their own.
-const QUESTION: u8 = 0x53;
-const ROSTER: u8 = 0x54;
-/// Tag of the acceptor's challenge, sent between the dialer's two hellos.
-const AGAIN: u8 = 0x55;
-const DIALED_BACK: u8 = 0x56;
 
 /// A frame on a stream that has completed the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,21 +123,24 @@ pub enum Greeting {
     DialedBack(u64),
 }
 
+// These frames appear only at the start of a stream. Checking the tag is the first step in
+// distinguishing a peer from other clients, such as a browser.
+wire_table! {
+    enum Greeting {
+        0x51 => Hello(hello: Nested), since ClusterVersion::V1;
+        0x52 => Reply(reply: Nested), since reply.verdict.since();
+        0x53 => Question { protocol_version: Fixed32 }, since ClusterVersion::V1;
+        0x54 => Roster(roster: Nested), since ClusterVersion::V1;
+        0x55 => Again { nonce: Fixed64 }, since ClusterVersion::V1;
+        0x56 => DialedBack(token: Fixed64), since ClusterVersion::V3;
+    }
+}
+
 impl Greeting {
     /// Returns the cluster version that the receiver's release must support.
     #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            Greeting::Reply(HelloReply { verdict: Verdict::Refuse(refusal), .. }) => {
-                refusal.min_version()
-            }
-            Greeting::Hello(_)
-            | Greeting::Again { .. }
-            | Greeting::Reply(_)
-            | Greeting::Question { .. }
-            | Greeting::Roster(_) => ClusterVersion::V1,
-            Greeting::DialedBack(_) => ClusterVersion::V3,
-        }
+        self.since()
     }
 }
 
@@ -171,47 +159,13 @@ pub fn decode_peer_frame(payload: &Bytes) -> Result<PeerFrame, DecodeError> {
 
 /// Appends the payload of a greeting frame.
 pub fn encode_greeting(greeting: &Greeting, out: &mut BytesMut) {
-    match greeting {
-        Greeting::Hello(hello) => {
-            out.put_u8(HELLO);
-            encode_hello(hello, out);
-        }
-        Greeting::Again { nonce } => {
-            out.put_u8(AGAIN);
-            out.put_u64_le(*nonce);
-        }
-        Greeting::Reply(reply) => {
-            out.put_u8(HELLO_REPLY);
-            encode_hello_reply(reply, out);
-        }
-        Greeting::Question { protocol_version } => {
-            out.put_u8(QUESTION);
-            out.put_u32_le(*protocol_version);
-        }
-        Greeting::Roster(roster) => {
-            out.put_u8(ROSTER);
-            encode_roster(roster, out);
-        }
-        Greeting::DialedBack(token) => {
-            out.put_u8(DIALED_BACK);
-            out.put_u64_le(*token);
-        }
-    }
+    Nested::put(greeting, out);
 }
 
 /// Decodes what `encode_greeting` wrote.
 pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
     let r = &mut Reader::new(payload);
-    let unknown = r.error("greeting");
-    let greeting = match r.u8("greeting")? {
-        HELLO => Greeting::Hello(decode_hello(r)?),
-        AGAIN => Greeting::Again { nonce: r.u64_le("nonce")? },
-        HELLO_REPLY => Greeting::Reply(decode_hello_reply(r)?),
-        QUESTION => Greeting::Question { protocol_version: r.u32_le("protocol version")? },
-        ROSTER => Greeting::Roster(decode_roster(r)?),
-        DIALED_BACK => Greeting::DialedBack(r.u64_le("token")?),
-        _ => return Err(unknown),
-    };
+    let greeting = Nested::read(r, "greeting")?;
     r.finish()?;
     Ok(greeting)
 }
@@ -258,26 +212,23 @@ pub struct Roster {
     pub members: Vec<Member>,
 }
 
-/// Appends a roster: `protocol version u32 | server version | cluster u64 | count | members`.
-pub fn encode_roster(roster: &Roster, out: &mut BytesMut) {
-    let Roster { protocol_version, server_version, cluster, members } = roster;
-    out.put_u32_le(*protocol_version);
-    put_bytes(out, server_version.as_bytes());
-    out.put_u64_le(cluster.0);
-    put_varint(out, members.len() as u64);
-    for member in members {
-        encode_member(member, out);
+wire_table! {
+    struct Roster {
+        protocol_version: Fixed32,
+        server_version: Text,
+        cluster: Fixed64,
+        members: List<Nested, MEMBER_BYTES_MIN>,
     }
+}
+
+/// Appends a roster.
+pub fn encode_roster(roster: &Roster, out: &mut BytesMut) {
+    Nested::put(roster, out);
 }
 
 /// Decodes what `encode_roster` wrote.
 pub fn decode_roster(r: &mut Reader<'_>) -> Result<Roster, DecodeError> {
-    Ok(Roster {
-        protocol_version: r.u32_le("protocol version")?,
-        server_version: r.string("server version")?,
-        cluster: ClusterId(r.u64_le("cluster id")?),
-        members: r.list(MEMBER_BYTES_MIN, "members", decode_member)?,
-    })
+    Nested::read(r, "roster")
 }
 
 /// Minimum size of an encoded member: an ID, an empty name, two empty lists and two flags.
@@ -286,21 +237,9 @@ const MEMBER_BYTES_MIN: usize = 13;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::arbitrary;
+    use crate::codec::member::encode_member;
     use bytes::Bytes;
     use proptest::prelude::*;
-
-    fn roster() -> impl Strategy<Value = Roster> {
-        let members = prop::collection::vec(arbitrary::member(), 0..4);
-        (any::<u32>(), ".{0,9}", any::<u64>(), members).prop_map(
-            |(protocol_version, server_version, cluster, members)| Roster {
-                protocol_version,
-                server_version,
-                cluster: ClusterId(cluster),
-                members,
-            },
-        )
-    }
 
     proptest! {
         #[test]
@@ -311,7 +250,14 @@ mod tests {
         }
 
         #[test]
-        fn what_is_answered_is_what_arrives(roster in roster()) {
+        fn greetings_round_trip(greeting in <Nested as Encoding<Greeting>>::arbitrary()) {
+            let mut bytes = BytesMut::new();
+            encode_greeting(&greeting, &mut bytes);
+            prop_assert_eq!(decode_greeting(&bytes.freeze()), Ok(greeting));
+        }
+
+        #[test]
+        fn what_is_answered_is_what_arrives(roster in <Nested as Encoding<Roster>>::arbitrary()) {
             let mut bytes = BytesMut::new();
             encode_roster(&roster, &mut bytes);
             let bytes = bytes.freeze();

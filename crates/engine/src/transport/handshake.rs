@@ -41,12 +41,15 @@ use super::hello::keyed;
 pub use super::hello::{
     DirectoryMark, Fingerprint, Hello, Proofs, StreamKind, decode_hello, encode_hello,
 };
-use crate::codec::varint::put_varint;
+use crate::codec::encoding::{Encoding, NarrowVarint, Nested, Varint};
+use crate::codec::table::{Tagged, Versioned, wire_table};
 use crate::codec::{DecodeError, Reader};
 use crate::identity::Conflict;
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, Incarnation, NodeId};
 use bytes::{BufMut, BytesMut};
+#[cfg(test)]
+use proptest::prelude::{BoxedStrategy, Strategy};
 use quorate_raft::probes::probe;
 
 /// The newest cluster version that this build supports.
@@ -280,7 +283,7 @@ pub enum Refusal {
 impl Refusal {
     /// Returns the cluster version that the receiver's release must support.
     pub(crate) fn min_version(&self) -> ClusterVersion {
-        if self.is_about_copies() { ClusterVersion::V4 } else { ClusterVersion::V1 }
+        self.since()
     }
 
     /// Returns whether the cause is that some member was started on a copy of its data directory.
@@ -411,77 +414,79 @@ pub fn check_reply(
     }
 }
 
-/// Appends a reply: the hello, and then the verdict. Tag 0 means accepted, and any other tag
-/// identifies a refusal.
-pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
-    encode_hello(&reply.hello, out);
-    let (tag, ids): (u8, Vec<u64>) = match &reply.verdict {
-        Verdict::Accept => (0, vec![]),
-        Verdict::Refuse(refusal) => match refusal {
-            Refusal::ClusterIdMismatch { local, remote } => (1, vec![local.0, remote.0]),
-            Refusal::Version { local, remote } => (2, vec![u64::from(*local), u64::from(*remote)]),
-            Refusal::WrongMember { wanted, local } => (3, vec![wanted.0, local.0]),
-            Refusal::OwnId { id } => (4, vec![id.0]),
-            Refusal::RemovedMember { id } => (5, vec![id.0]),
-            Refusal::UnknownMember { id } => (6, vec![id.0]),
-            Refusal::IncarnationMismatch { id, expected, found } => {
-                (7, vec![id.0, expected.0, found.0])
-            }
-            Refusal::Unproven { id } => (8, vec![id.0]),
-            // `InitialStateMismatch` has no tag of its own, and is sent with the tag of `NotMet`.
-            // The dialer still detects the mismatch: the reply contains the acceptor's
-            // `Fingerprint` (a hash of its initial data), which the dialer compares with its own.
-            Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
-            Refusal::Duplicate { id } => (10, vec![id.0]),
-            Refusal::OlderCopy { id, acked, last } => (11, vec![id.0, *acked, *last]),
-            Refusal::Forked { id } => (12, vec![id.0]),
-            Refusal::Diverged { id } => (13, vec![id.0]),
-        },
-    };
-    out.put_u8(tag);
-    for id in ids {
-        put_varint(out, id);
+wire_table! {
+    struct HelloReply { hello: Nested, verdict: Nested }
+}
+
+wire_table! {
+    enum Refusal {
+        // 0 is `ACCEPT`.
+        1 => ClusterIdMismatch { local: Varint, remote: Varint }, since ClusterVersion::V1;
+        2 => Version { local: NarrowVarint, remote: NarrowVarint }, since ClusterVersion::V1;
+        3 => WrongMember { wanted: Varint, local: Varint }, since ClusterVersion::V1;
+        4 => OwnId { id: Varint }, since ClusterVersion::V1;
+        5 => RemovedMember { id: Varint }, since ClusterVersion::V1;
+        6 => UnknownMember { id: Varint }, since ClusterVersion::V1;
+        7 => IncarnationMismatch {
+            id: Varint,
+            expected: Varint,
+            found: Varint,
+        }, since ClusterVersion::V1;
+        8 => Unproven { id: Varint }, since ClusterVersion::V1;
+        9 => NotMet { id: Varint }, since ClusterVersion::V1;
+        10 => Duplicate { id: Varint }, since ClusterVersion::V4;
+        11 => OlderCopy { id: Varint, acked: Varint, last: Varint }, since ClusterVersion::V4;
+        12 => Forked { id: Varint }, since ClusterVersion::V4;
+        13 => Diverged { id: Varint }, since ClusterVersion::V4;
+        // The dialer still detects the mismatch: the reply contains the acceptor's `Fingerprint`,
+        // which the dialer compares with its own.
+        alias Refusal::InitialStateMismatch { id, .. } => Refusal::NotMet { id: *id };
     }
+}
+
+/// The tag of `Verdict::Accept`. Any other verdict is encoded as its refusal.
+const ACCEPT: u8 = 0;
+
+impl Encoding<Verdict> for Nested {
+    fn put(verdict: &Verdict, out: &mut BytesMut) {
+        match verdict {
+            Verdict::Accept => out.put_u8(ACCEPT),
+            Verdict::Refuse(refusal) => Nested::put(refusal, out),
+        }
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Verdict, DecodeError> {
+        let unknown = r.error("known verdict");
+        match r.u8(what)? {
+            ACCEPT => Ok(Verdict::Accept),
+            tag => Refusal::read_fields(tag, r)?.map(Verdict::Refuse).ok_or(unknown),
+        }
+    }
+
+    #[cfg(test)]
+    fn arbitrary() -> BoxedStrategy<Verdict> {
+        let refusal = proptest::option::of(<Nested as Encoding<Refusal>>::arbitrary());
+        refusal.prop_map(|refusal| refusal.map_or(Verdict::Accept, Verdict::Refuse)).boxed()
+    }
+}
+
+impl Versioned for Verdict {
+    fn since(&self) -> ClusterVersion {
+        match self {
+            Verdict::Accept => ClusterVersion::V1,
+            Verdict::Refuse(refusal) => refusal.since(),
+        }
+    }
+}
+
+/// Appends a reply.
+pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
+    Nested::put(reply, out);
 }
 
 /// Decodes what `encode_hello_reply` wrote.
 pub fn decode_hello_reply(r: &mut Reader<'_>) -> Result<HelloReply, DecodeError> {
-    let hello = decode_hello(r)?;
-    let node = |r: &mut Reader<'_>| r.varint("member id").map(NodeId);
-    let version = |r: &mut Reader<'_>| {
-        let error = r.error("protocol version");
-        r.varint("protocol version").and_then(|v| u32::try_from(v).map_err(|_| error))
-    };
-    let unknown = r.error("known verdict");
-    let refusal = match r.u8("verdict")? {
-        0 => return Ok(HelloReply { hello, verdict: Verdict::Accept }),
-        1 => Refusal::ClusterIdMismatch {
-            local: ClusterId(r.varint("cluster id")?),
-            remote: ClusterId(r.varint("cluster id")?),
-        },
-        2 => Refusal::Version { local: version(r)?, remote: version(r)? },
-        3 => Refusal::WrongMember { wanted: node(r)?, local: node(r)? },
-        4 => Refusal::OwnId { id: node(r)? },
-        5 => Refusal::RemovedMember { id: node(r)? },
-        6 => Refusal::UnknownMember { id: node(r)? },
-        7 => Refusal::IncarnationMismatch {
-            id: node(r)?,
-            expected: DirectoryMark(r.varint("directory")?),
-            found: DirectoryMark(r.varint("directory")?),
-        },
-        8 => Refusal::Unproven { id: node(r)? },
-        9 => Refusal::NotMet { id: node(r)? },
-        10 => Refusal::Duplicate { id: node(r)? },
-        11 => Refusal::OlderCopy {
-            id: node(r)?,
-            acked: r.varint("number of batches")?,
-            last: r.varint("number of batches")?,
-        },
-        12 => Refusal::Forked { id: node(r)? },
-        13 => Refusal::Diverged { id: node(r)? },
-        _ => return Err(unknown),
-    };
-    Ok(HelloReply { hello, verdict: Verdict::Refuse(refusal) })
+    Nested::read(r, "reply")
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! The `Hello` with which each side of a connection introduces itself, and its encoding.
 //! `handshake` has the rules for accepting one.
 
-use crate::codec::varint::{put_bytes, put_strings};
+use crate::codec::encoding::{Encoding, Fixed32, Fixed64, List, Nested, Number, Text};
+use crate::codec::table::wire_table;
 use crate::codec::{DecodeError, Reader};
 use crate::types::{ClusterId, Incarnation, NodeId};
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use sha1::{Digest, Sha1};
 use std::fmt;
 
@@ -122,48 +123,48 @@ pub(crate) fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     u64::from_le_bytes(head)
 }
 
-/// Appends a hello: `protocol version u32 | cluster, from, to, directory, nonce and two proofs,
-/// each u64 | stream kind | server version | peer URLs`.
-pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
-    out.put_u32_le(hello.protocol_version);
-    let Proofs { own, yours } = hello.proofs;
-    let (cluster, from, to) = (hello.cluster.0, hello.from.0, hello.to.0);
-    for number in [cluster, from, to, hello.directory.0, hello.nonce, own, yours] {
-        out.put_u64_le(number);
+wire_table! {
+    struct Hello {
+        protocol_version: Fixed32,
+        cluster: Fixed64,
+        from: Fixed64,
+        to: Fixed64,
+        directory: Fixed64,
+        nonce: Fixed64,
+        proofs: Nested,
+        kind: Nested,
+        server_version: Text,
+        peer_urls: List<Text, 1>,
     }
-    out.put_u8(match hello.kind {
-        StreamKind::Messages => 0,
-        StreamKind::Bulk => 1,
-        StreamKind::Tunnel => 2,
-    });
-    put_bytes(out, hello.server_version.as_bytes());
-    put_strings(out, &hello.peer_urls);
+}
+
+wire_table! {
+    struct Proofs { own: Fixed64, yours: Fixed64 }
+}
+
+wire_table! {
+    enum StreamKind {
+        0 => Messages;
+        1 => Bulk;
+        2 => Tunnel;
+    }
+}
+
+impl Number<u64> for DirectoryMark {
+    fn new(number: u64) -> DirectoryMark {
+        DirectoryMark(number)
+    }
+    fn get(&self) -> u64 {
+        self.0
+    }
+}
+
+/// Appends a hello.
+pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
+    Nested::put(hello, out);
 }
 
 /// Decodes what `encode_hello` wrote.
 pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
-    let protocol_version = r.u32_le("protocol version")?;
-    let cluster = ClusterId(r.u64_le("cluster id")?);
-    let (from, to) = (NodeId(r.u64_le("dialer's id")?), NodeId(r.u64_le("acceptor's id")?));
-    let (directory, nonce) = (DirectoryMark(r.u64_le("directory")?), r.u64_le("nonce")?);
-    let proofs = Proofs { own: r.u64_le("proof")?, yours: r.u64_le("second proof")? };
-    let unknown = r.error("known kind of stream");
-    let kind = match r.u8("kind of stream")? {
-        0 => StreamKind::Messages,
-        1 => StreamKind::Bulk,
-        2 => StreamKind::Tunnel,
-        _ => return Err(unknown),
-    };
-    Ok(Hello {
-        protocol_version,
-        cluster,
-        from,
-        to,
-        directory,
-        nonce,
-        proofs,
-        kind,
-        server_version: r.string("server version")?,
-        peer_urls: r.list(1, "peer URLs", |r| r.string("peer URL"))?,
-    })
+    Nested::read(r, "hello")
 }

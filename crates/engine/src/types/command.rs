@@ -127,23 +127,6 @@ impl ClusterCommand {
         )
     }
 
-    /// Returns the oldest cluster version at which every member can apply this command.
-    pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            ClusterCommand::PublishMember { .. }
-            | ClusterCommand::CreateGroup { .. }
-            | ClusterCommand::CreateToLoad { .. }
-            | ClusterCommand::GroupLoaded { .. }
-            | ClusterCommand::SetLimits { .. }
-            | ClusterCommand::ChangeGroup { .. }
-            | ClusterCommand::DestroyGroup { .. }
-            | ClusterCommand::Place(_)
-            | ClusterCommand::SetDowngrade { .. } => ClusterVersion::V1,
-            ClusterCommand::SetClusterVersion { version, .. } => ClusterVersion::V2.max(*version),
-            ClusterCommand::PromoteWhenReady { .. } => ClusterVersion::V3,
-        }
-    }
-
     /// Returns the command's name, for logs and metrics.
     pub fn name(&self) -> &'static str {
         match self {

@@ -7,18 +7,14 @@ use crate::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::types::keyspace::LoadId;
 use crate::types::load::{End, LoadChunk, Version};
 use crate::types::migration::{Access, Copying, Guard, LogPosition, MigrationCommand, Step};
-use crate::types::{
-    GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term,
-};
+use crate::types::{KeyRange, LeaseId, LogIndex, NodeId, RequestId, Term};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
-use quorate_engine::types::placement::{PlaceCommand, Reason, Stage};
 use quorate_raft::types::variants::Numbered;
 
 pub fn bytes() -> impl Strategy<Value = Bytes> {
@@ -247,76 +243,12 @@ fn load_chunk() -> impl Strategy<Value = LoadChunk> {
         .prop_map(|(number, versions, leases, end)| LoadChunk { number, versions, leases, end })
 }
 
-fn phase() -> impl Strategy<Value = Phase> {
-    prop_oneof![Just(Phase::Serving), Just(Phase::Suspended), Just(Phase::Deleted)]
-}
-
-fn place_command() -> impl Strategy<Value = PlaceCommand> {
-    let parts = (0..7, any::<[u64; 4]>(), vec(node(), 0..3), ".{0,8}", any::<[Option<bool>; 2]>());
-    parts.prop_map(|(kind, [a, b, c, d], members, name, [is_drained, is_full])| {
-        let (group, member, members) = (GroupId(a), NodeId(b), members.into_iter().collect());
-        let (reason, stage) = (Reason::ALL[c as usize % 8], Stage::ALL[d as usize % 3]);
-        match kind {
-            0 => PlaceCommand::Create {
-                name,
-                quota_bytes: a,
-                load: (c < d).then_some(LoadId(c % 2 * d)),
-                copies: b,
-                away: members,
-            },
-            1 => PlaceCommand::Want { group, copies: b, pins: members },
-            2 => PlaceCommand::Mark { member, zone: (c < d).then_some(name), is_drained, is_full },
-            3 => PlaceCommand::Move { group, moves: b, target: members, reason },
-            4 => PlaceCommand::Report { group, moves: b, term: Term(c), index: LogIndex(d), stage },
-            5 => PlaceCommand::Weigh { group, weight: b as u16 },
-            _ => PlaceCommand::Forgotten { group, member, at: LogIndex(c) },
-        }
-    })
-}
-
+/// The engine tests the encoding of each cluster command. These two test the envelope around one.
 fn root_command() -> impl Strategy<Value = ClusterCommand> {
     prop_oneof![
-        (node(), ".{0,8}", vec(".{0,12}", 0..3), any::<u64>()).prop_map(
-            |(id, name, client_urls, incarnation)| ClusterCommand::PublishMember {
-                id,
-                name,
-                client_urls,
-                incarnation: Incarnation(incarnation)
-            }
-        ),
         (".{0,8}", any::<u64>())
             .prop_map(|(name, quota_bytes)| ClusterCommand::CreateGroup { name, quota_bytes }),
-        (any::<u64>(), option::of(any::<u64>()), option::of(phase())).prop_map(
-            |(id, quota_bytes, phase)| {
-                ClusterCommand::ChangeGroup { group: GroupId(id), quota_bytes, phase }
-            }
-        ),
-        (any::<u64>(), option::of(phase())).prop_map(|(id, only_in)| {
-            ClusterCommand::DestroyGroup { group: GroupId(id), only_in }
-        }),
-        (".{0,8}", any::<u64>(), option::of(any::<u64>())).prop_map(|(name, quota_bytes, id)| {
-            ClusterCommand::CreateToLoad { name, quota_bytes, load: LoadId(id.unwrap_or(0)) }
-        }),
-        any::<u64>().prop_map(|id| ClusterCommand::GroupLoaded { group: GroupId(id) }),
-        (
-            any::<u64>(),
-            vec(
-                (
-                    (0..quorate_engine::types::group::LIMITS as u8)
-                        .prop_map(quorate_engine::types::group::LimitId),
-                    any::<u64>()
-                ),
-                0..3
-            )
-        )
-            .prop_map(|(id, limits)| ClusterCommand::SetLimits { group: GroupId(id), limits }),
-        place_command().prop_map(ClusterCommand::Place),
         node().prop_map(|id| ClusterCommand::PromoteWhenReady { id }),
-        ".{0,8}".prop_map(|target| ClusterCommand::SetDowngrade { target }),
-        any::<(u32, [u64; 2])>().prop_map(|(version, members)| ClusterCommand::SetClusterVersion {
-            version: quorate_engine::types::version::ClusterVersion(version),
-            members: members.map(NodeId).to_vec(),
-        }),
     ]
 }
 

@@ -1,6 +1,6 @@
 //! Encoding of proposals, the payload of a log entry of kind `Command`.
 //!
-//! `format (1) | origin u64 | seq | command tag | fields in declaration order`
+//! `format (1) | origin u64 | seq | command tag | the command's fields`
 //!
 //! A proposal with an authenticated caller has format 2, and `user | auth revision` before the
 //! command.
@@ -8,40 +8,75 @@
 //! The proposer checks a txn's depth before encoding it (`limits::TXN_DEPTH_MAX`). The decoder
 //! checks again, because the bytes may come from a peer or a disk.
 
-use super::auth::{decode_auth, encode_auth};
-use super::key_range::{decode_range_of_keys, encode_range_of_keys};
-use super::load::{decode_chunk, encode_chunk};
-use super::migration::{decode_step, encode_step};
 use crate::types::auth::Caller;
 use crate::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, AnyCommand, Command, CompactRequest, Compare,
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::types::{LeaseId, LogIndex, NodeId, RequestId, Term, limits};
+use crate::types::{LeaseId, LogIndex, RequestId, Term, limits};
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_engine::codec::proposal::FORMAT;
+use quorate_engine::codec::encoding::{
+    Boxed, ByteString, Encoding, Fixed64, Flag, List, Nested, Variant, Zigzag,
+};
 use quorate_engine::codec::proposal::{
-    decode_cluster_command, encode_cluster_command, encode_header,
+    FORMAT, decode_cluster_command, encode_cluster_command, encode_header,
 };
 use quorate_engine::codec::reader::{DecodeError, Reader};
-use quorate_engine::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
+use quorate_engine::codec::table::{Tagged, Versioned, wire_table};
+use quorate_engine::codec::varint::{put_bytes, put_varint, put_zigzag};
+use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::variants::{Numbered, numbered};
 
 /// The format byte of a proposal that has an authenticated caller, encoded before the command.
 const FORMAT_WITH_CALLER: u8 = 2;
 
-const PUT: u8 = 1;
-const DELETE_RANGE: u8 = 2;
-const TXN: u8 = 3;
-const COMPACT: u8 = 4;
-const LEASE_GRANT: u8 = 5;
-const LEASE_REVOKE: u8 = 6;
-const LEASE_CHECKPOINT: u8 = 7;
-const ALARM: u8 = 8;
-const AUTH: u8 = 12;
-const LOAD: u8 = 19;
-const MIGRATION: u8 = 25;
+// A new tag must not be one of the engine's cluster commands, which share this range.
+wire_table! {
+    enum Command {
+        1 => Put(put: Nested), since ClusterVersion::V1;
+        2 => DeleteRange(delete: Nested), since ClusterVersion::V1;
+        3 => Txn(txn: Nested), since ClusterVersion::V1;
+        4 => Compact(compact: Nested), since ClusterVersion::V1;
+        5 => LeaseGrant { id: Fixed64, ttl_seconds: Zigzag }, since ClusterVersion::V1;
+        6 => LeaseRevoke { ids: List<Fixed64, 8>, leader: OptionalLeader }, since ClusterVersion::V1;
+        7 => LeaseCheckpoint {
+            leader: OptionalLeader,
+            remaining: List<(Fixed64, Zigzag), 9>,
+        }, since ClusterVersion::V1;
+        8 => Alarm(alarm: Nested), since ClusterVersion::V1;
+        12 => Auth(command: Nested), since command.since();
+        19 => Load(chunk: Boxed<Nested>), since ClusterVersion::V1;
+        25 => Migration(command: Boxed<Nested>), since command.step.since();
+    }
+}
+
+wire_table! {
+    struct DeleteRangeRequest { range: Nested, prev_kv: Flag }
+}
+
+wire_table! {
+    struct CompactRequest { revision: Zigzag, physical: Flag }
+}
+
+wire_table! {
+    struct AlarmRequest { action: Variant, member: Fixed64, kind: OptionalAlarm }
+}
+
+wire_table! {
+    struct Compare { range: Nested, result: Variant, target: Nested }
+}
+
+wire_table! {
+    enum CompareTarget {
+        0 => Version(version: Zigzag);
+        1 => Create(revision: Zigzag);
+        2 => Mod(revision: Zigzag);
+        3 => Value(value: ByteString);
+        4 => Lease(lease: Zigzag);
+        5 => Unknown;
+    }
+}
 
 /// Tag of a lease command that carries no leader term and applied index (`LeaseLeader`), such as a
 /// client's revoke.
@@ -52,7 +87,10 @@ const LEADER_LEGACY: u8 = 1;
 const LEADER: u8 = 2;
 const ALL: LogIndex = LogIndex(u64::MAX);
 
-/// Tag of a range inside a txn. The other operations use the tags of the corresponding commands.
+// The tags of a txn's operations. They have no table, because their decoder counts the depth.
+const OP_PUT: u8 = 1;
+const OP_DELETE_RANGE: u8 = 2;
+const OP_TXN: u8 = 3;
 const OP_RANGE: u8 = 4;
 
 numbered!(SortOrder { 0 => None, 1 => Ascend, 2 => Descend });
@@ -63,6 +101,26 @@ numbered!(AlarmAction { 0 => Get, 1 => Activate, 2 => Deactivate });
 /// Minimum encoded sizes of a compare and of an operation, for validating list lengths.
 const COMPARE_BYTES_MIN: usize = 4;
 const OP_BYTES_MIN: usize = 4;
+
+type Compares = List<Nested, COMPARE_BYTES_MIN>;
+
+impl Command {
+    /// Returns the oldest cluster version at which every member can apply this command.
+    pub fn min_version(&self) -> ClusterVersion {
+        self.since()
+    }
+}
+
+impl AnyCommand {
+    /// Returns the lowest cluster version at which this command may be proposed. The match has no
+    /// wildcard, so that every new command must declare its version.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            AnyCommand::Keyspace(command) => command.min_version(),
+            AnyCommand::Root(command) => command.min_version(),
+        }
+    }
+}
 
 /// Encodes a proposal as the data of a log entry.
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
@@ -108,7 +166,7 @@ pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
     let tag = r.u8("command tag")?;
     let command = match decode_cluster_command(tag, r)? {
         Some(command) => AnyCommand::Root(command),
-        None => AnyCommand::Keyspace(decode_command(tag, r)?.ok_or(unknown)?),
+        None => AnyCommand::Keyspace(Command::read_fields(tag, r)?.ok_or(unknown)?),
     };
     r.finish()?;
     Ok(Proposal { id, caller, command })
@@ -144,148 +202,63 @@ fn payload_bytes(command: &Command) -> usize {
 
 /// Appends a keyspace command, starting with its tag.
 pub fn encode_command(command: &Command, out: &mut BytesMut) {
-    match command {
-        Command::Put(put) => encode_put(put, out),
-        Command::DeleteRange(delete) => encode_delete_range(delete, out),
-        Command::Txn(txn) => encode_txn(txn, out),
-        Command::Compact(CompactRequest { revision, physical }) => {
-            out.put_u8(COMPACT);
-            put_zigzag(out, *revision);
-            put_bool(out, *physical);
+    Nested::put(command, out);
+}
+
+/// The encoding of the leader that has proposed a lease command, if one has.
+struct OptionalLeader;
+
+impl Encoding<Option<LeaseLeader>> for OptionalLeader {
+    fn put(leader: &Option<LeaseLeader>, out: &mut BytesMut) {
+        let Some(LeaseLeader { term, applied }) = *leader else {
+            return out.put_u8(NO_LEADER);
+        };
+
+        out.put_u8(if applied == ALL { LEADER_LEGACY } else { LEADER });
+        put_varint(out, term.0);
+        if applied != ALL {
+            put_varint(out, applied.0);
         }
-        Command::LeaseGrant { id, ttl_seconds } => {
-            out.put_u8(LEASE_GRANT);
-            out.put_i64_le(id.0);
-            put_zigzag(out, *ttl_seconds);
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Option<LeaseLeader>, DecodeError> {
+        let unknown = r.error("lease command origin");
+        let tag = r.u8("leader flag")?;
+        if tag == NO_LEADER {
+            return Ok(None);
         }
-        Command::LeaseRevoke { ids, leader } => {
-            out.put_u8(LEASE_REVOKE);
-            put_varint(out, ids.len() as u64);
-            for id in ids {
-                out.put_i64_le(id.0);
-            }
-            encode_lease_leader(*leader, out);
+
+        let term = Term(r.varint("leader term")?);
+        let applied = match tag {
+            LEADER_LEGACY => ALL,
+            LEADER => LogIndex(r.varint("leader applied")?),
+            _ => return Err(unknown),
+        };
+        if (applied == ALL) != (tag == LEADER_LEGACY) {
+            return Err(unknown);
         }
-        Command::LeaseCheckpoint { remaining, leader } => {
-            out.put_u8(LEASE_CHECKPOINT);
-            encode_lease_leader(*leader, out);
-            put_varint(out, remaining.len() as u64);
-            for (id, seconds) in remaining {
-                out.put_i64_le(id.0);
-                put_zigzag(out, *seconds);
-            }
-        }
-        Command::Alarm(alarm) => encode_alarm(alarm, out),
-        Command::Load(chunk) => {
-            out.put_u8(LOAD);
-            encode_chunk(chunk, out);
-        }
-        Command::Migration(command) => {
-            out.put_u8(MIGRATION);
-            encode_step(command, out);
-        }
-        Command::Auth(auth) => {
-            out.put_u8(AUTH);
-            encode_auth(auth, out);
-        }
+        Ok(Some(LeaseLeader { term, applied }))
     }
 }
 
-fn encode_lease_leader(leader: Option<LeaseLeader>, out: &mut BytesMut) {
-    let Some(LeaseLeader { term, applied }) = leader else {
-        return out.put_u8(NO_LEADER);
-    };
-    out.put_u8(if applied == ALL { LEADER_LEGACY } else { LEADER });
-    put_varint(out, term.0);
-    if applied != ALL {
-        put_varint(out, applied.0);
+impl Encoding<PutRequest> for Nested {
+    fn put(put: &PutRequest, out: &mut BytesMut) {
+        let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
+        put_bytes(out, key);
+        put_bytes(out, value);
+        // The lease ID is a varint because it is usually 0 (no lease), which then takes one byte
+        // instead of eight.
+        put_varint(out, lease.0 as u64);
+        out.put_u8(flags(&[*prev_kv, *ignore_value, *ignore_lease]));
     }
-}
 
-fn decode_lease_leader(r: &mut Reader<'_>) -> Result<Option<LeaseLeader>, DecodeError> {
-    let unknown = r.error("lease command origin");
-    let tag = r.u8("leader flag")?;
-    if tag == NO_LEADER {
-        return Ok(None);
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<PutRequest, DecodeError> {
+        let key = r.bytes("key")?;
+        let value = r.bytes("value")?;
+        let lease = LeaseId(r.varint("lease id")? as i64);
+        let [prev_kv, ignore_value, ignore_lease] = decode_flags(r, "put flags")?;
+        Ok(PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease })
     }
-    let term = Term(r.varint("leader term")?);
-    let applied = match tag {
-        LEADER_LEGACY => ALL,
-        LEADER => LogIndex(r.varint("leader applied")?),
-        _ => return Err(unknown),
-    };
-    if (applied == ALL) != (tag == LEADER_LEGACY) {
-        return Err(unknown);
-    }
-    Ok(Some(LeaseLeader { term, applied }))
-}
-
-/// Decodes a keyspace command. Returns `None` if `tag` does not belong to one.
-fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, DecodeError> {
-    Ok(Some(match tag {
-        PUT => Command::Put(decode_put(r)?),
-        DELETE_RANGE => Command::DeleteRange(decode_delete_range(r)?),
-        TXN => Command::Txn(decode_txn(r, 1)?),
-        COMPACT => Command::Compact(CompactRequest {
-            revision: r.zigzag("compact revision")?,
-            physical: r.bool("physical flag")?,
-        }),
-        LEASE_GRANT => {
-            Command::LeaseGrant { id: decode_lease(r)?, ttl_seconds: r.zigzag("lease ttl")? }
-        }
-        LEASE_REVOKE => Command::LeaseRevoke {
-            ids: r.list(8, "leases to revoke", decode_lease)?,
-            leader: decode_lease_leader(r)?,
-        },
-        LEASE_CHECKPOINT => Command::LeaseCheckpoint {
-            leader: decode_lease_leader(r)?,
-            remaining: r.list(9, "lease checkpoints", |r| {
-                Ok((decode_lease(r)?, r.zigzag("remaining ttl")?))
-            })?,
-        },
-        ALARM => Command::Alarm(decode_alarm(r)?),
-        LOAD => Command::Load(Box::new(decode_chunk(r)?)),
-        MIGRATION => Command::Migration(Box::new(decode_step(r)?)),
-        AUTH => Command::Auth(decode_auth(r)?),
-        _ => return Ok(None),
-    }))
-}
-
-fn decode_lease(r: &mut Reader<'_>) -> Result<LeaseId, DecodeError> {
-    Ok(LeaseId(r.u64_le("lease id")? as i64))
-}
-
-/// Appends a put, starting with its tag.
-fn encode_put(put: &PutRequest, out: &mut BytesMut) {
-    let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
-    out.put_u8(PUT);
-    put_bytes(out, key);
-    put_bytes(out, value);
-    // The lease ID is a varint because it is usually 0 (no lease), which then takes one byte
-    // instead of eight.
-    put_varint(out, lease.0 as u64);
-    out.put_u8(flags(&[*prev_kv, *ignore_value, *ignore_lease]));
-}
-
-fn decode_put(r: &mut Reader<'_>) -> Result<PutRequest, DecodeError> {
-    let (key, value) = (r.bytes("key")?, r.bytes("value")?);
-    let lease = LeaseId(r.varint("lease id")? as i64);
-    let [prev_kv, ignore_value, ignore_lease] = decode_flags(r, "put flags")?;
-    Ok(PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease })
-}
-
-fn encode_delete_range(delete: &DeleteRangeRequest, out: &mut BytesMut) {
-    let DeleteRangeRequest { range, prev_kv } = delete;
-    out.put_u8(DELETE_RANGE);
-    encode_range_of_keys(range, out);
-    put_bool(out, *prev_kv);
-}
-
-fn decode_delete_range(r: &mut Reader<'_>) -> Result<DeleteRangeRequest, DecodeError> {
-    Ok(DeleteRangeRequest {
-        range: decode_range_of_keys(r)?,
-        prev_kv: r.bool("previous value flag")?,
-    })
 }
 
 fn encode_range(range: &RangeRequest, out: &mut BytesMut) {
@@ -303,8 +276,7 @@ fn encode_range(range: &RangeRequest, out: &mut BytesMut) {
         min_create_revision,
         max_create_revision,
     } = range;
-    out.put_u8(OP_RANGE);
-    encode_range_of_keys(range, out);
+    Nested::put(range, out);
     put_zigzag(out, *limit);
     put_zigzag(out, *revision);
     out.put_u8(sort_order.number());
@@ -317,7 +289,7 @@ fn encode_range(range: &RangeRequest, out: &mut BytesMut) {
 }
 
 fn decode_range(r: &mut Reader<'_>) -> Result<RangeRequest, DecodeError> {
-    let range = decode_range_of_keys(r)?;
+    let range = Nested::read(r, "range")?;
     let limit = r.zigzag("limit")?;
     let revision = r.zigzag("revision")?;
     let sort_order = r.variant("sort order", "known sort order")?;
@@ -339,22 +311,17 @@ fn decode_range(r: &mut Reader<'_>) -> Result<RangeRequest, DecodeError> {
     })
 }
 
-fn encode_txn(txn: &TxnRequest, out: &mut BytesMut) {
-    out.put_u8(TXN);
-    put_varint(out, txn.compare.len() as u64);
-    for compare in &txn.compare {
-        encode_compare(compare, out);
-    }
-    for branch in [&txn.success, &txn.failure] {
-        put_varint(out, branch.len() as u64);
-        for op in branch {
-            match op {
-                RequestOp::Put(put) => encode_put(put, out),
-                RequestOp::DeleteRange(delete) => encode_delete_range(delete, out),
-                RequestOp::Txn(txn) => encode_txn(txn, out),
-                RequestOp::Range(range) => encode_range(range, out),
-            }
+impl Encoding<TxnRequest> for Nested {
+    fn put(txn: &TxnRequest, out: &mut BytesMut) {
+        Compares::put(&txn.compare, out);
+        for branch in [&txn.success, &txn.failure] {
+            put_varint(out, branch.len() as u64);
+            branch.iter().for_each(|op| encode_op(op, out));
         }
+    }
+
+    fn read(r: &mut Reader<'_>, _: &'static str) -> Result<TxnRequest, DecodeError> {
+        decode_txn(r, 1)
     }
 }
 
@@ -363,80 +330,65 @@ fn decode_txn(r: &mut Reader<'_>, depth: usize) -> Result<TxnRequest, DecodeErro
         return Err(r.error("a txn within the nesting limit"));
     }
     Ok(TxnRequest {
-        compare: r.list(COMPARE_BYTES_MIN, "compares", decode_compare)?,
+        compare: Compares::read(r, "compares")?,
         success: r.list(OP_BYTES_MIN, "operations", |r| decode_op(r, depth))?,
         failure: r.list(OP_BYTES_MIN, "operations", |r| decode_op(r, depth))?,
     })
 }
 
+fn encode_op(op: &RequestOp, out: &mut BytesMut) {
+    match op {
+        RequestOp::Put(put) => {
+            out.put_u8(OP_PUT);
+            Nested::put(put, out);
+        }
+        RequestOp::DeleteRange(delete) => {
+            out.put_u8(OP_DELETE_RANGE);
+            Nested::put(delete, out);
+        }
+        RequestOp::Txn(txn) => {
+            out.put_u8(OP_TXN);
+            Nested::put(txn, out);
+        }
+        RequestOp::Range(range) => {
+            out.put_u8(OP_RANGE);
+            encode_range(range, out);
+        }
+    }
+}
+
 fn decode_op(r: &mut Reader<'_>, depth: usize) -> Result<RequestOp, DecodeError> {
     let unknown = r.error("known operation");
     Ok(match r.u8("operation tag")? {
-        PUT => RequestOp::Put(decode_put(r)?),
-        DELETE_RANGE => RequestOp::DeleteRange(decode_delete_range(r)?),
-        TXN => RequestOp::Txn(decode_txn(r, depth + 1)?),
+        OP_PUT => RequestOp::Put(Nested::read(r, "put")?),
+        OP_DELETE_RANGE => RequestOp::DeleteRange(Nested::read(r, "delete")?),
+        OP_TXN => RequestOp::Txn(decode_txn(r, depth + 1)?),
         OP_RANGE => RequestOp::Range(decode_range(r)?),
         _ => return Err(unknown),
     })
 }
 
-fn encode_compare(compare: &Compare, out: &mut BytesMut) {
-    let Compare { range, result, target } = compare;
-    encode_range_of_keys(range, out);
-    out.put_u8(result.number());
-    let (tag, number) = match target {
-        CompareTarget::Version(version) => (0, *version),
-        CompareTarget::Create(revision) => (1, *revision),
-        CompareTarget::Mod(revision) => (2, *revision),
-        CompareTarget::Value(value) => {
-            out.put_u8(3);
-            return put_bytes(out, value);
+/// The encoding of an alarm's kind in one byte, with 0 for none.
+struct OptionalAlarm;
+
+impl Encoding<Option<AlarmKind>> for OptionalAlarm {
+    fn put(kind: &Option<AlarmKind>, out: &mut BytesMut) {
+        out.put_u8(match kind {
+            None => 0,
+            Some(AlarmKind::NoSpace) => 1,
+            Some(AlarmKind::Corrupt) => 2,
+        });
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Option<AlarmKind>, DecodeError> {
+        let unknown = r.error("known alarm");
+        match r.u8(what)? {
+            0 => Ok(None),
+            1 => Ok(Some(AlarmKind::NoSpace)),
+            2 => Ok(Some(AlarmKind::Corrupt)),
+            _ => Err(unknown),
         }
-        CompareTarget::Lease(lease) => (4, *lease),
-        CompareTarget::Unknown => return out.put_u8(5),
-    };
-    out.put_u8(tag);
-    put_zigzag(out, number);
-}
-
-fn decode_compare(r: &mut Reader<'_>) -> Result<Compare, DecodeError> {
-    let range = decode_range_of_keys(r)?;
-    let result = r.variant("compare result", "known compare result")?;
-    let unknown = r.error("known compare target");
-    let target = match r.u8("compare target")? {
-        0 => CompareTarget::Version(r.zigzag("version operand")?),
-        1 => CompareTarget::Create(r.zigzag("create revision operand")?),
-        2 => CompareTarget::Mod(r.zigzag("mod revision operand")?),
-        3 => CompareTarget::Value(r.bytes("value operand")?),
-        4 => CompareTarget::Lease(r.zigzag("lease operand")?),
-        5 => CompareTarget::Unknown,
-        _ => return Err(unknown),
-    };
-    Ok(Compare { range, result, target })
-}
-
-fn encode_alarm(alarm: &AlarmRequest, out: &mut BytesMut) {
-    out.put_u8(ALARM);
-    out.put_u8(alarm.action.number());
-    out.put_u64_le(alarm.member.0);
-    out.put_u8(match alarm.kind {
-        None => 0,
-        Some(AlarmKind::NoSpace) => 1,
-        Some(AlarmKind::Corrupt) => 2,
-    });
-}
-
-fn decode_alarm(r: &mut Reader<'_>) -> Result<AlarmRequest, DecodeError> {
-    let action = r.variant("alarm action", "known alarm action")?;
-    let member = NodeId(r.u64_le("alarm member")?);
-    let unknown = r.error("known alarm");
-    let kind = match r.u8("alarm kind")? {
-        0 => None,
-        1 => Some(AlarmKind::NoSpace),
-        2 => Some(AlarmKind::Corrupt),
-        _ => return Err(unknown),
-    };
-    Ok(AlarmRequest { action, member, kind })
+    }
 }
 
 /// Packs up to eight booleans into a byte, with the first in the lowest bit.

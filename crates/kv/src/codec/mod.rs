@@ -8,6 +8,7 @@ pub mod arbitrary;
 mod auth;
 pub mod command;
 mod key_range;
+mod lease_id;
 pub mod load;
 #[doc(hidden)]
 pub mod migration;

@@ -12,7 +12,6 @@ use super::migration::{MigrationCommand, Step};
 use super::range::KeyRange;
 use bytes::Bytes;
 use quorate_engine::types::RequestId;
-use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::ids::{LogIndex, NodeId, Term};
 
 pub use quorate_engine::types::{AlarmKind, ClusterCommand};
@@ -135,23 +134,6 @@ impl Command {
         self.key_write().is_some()
     }
 
-    /// Returns the oldest cluster version at which every member can apply this command.
-    pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            Command::Put(_)
-            | Command::DeleteRange(_)
-            | Command::Txn(_)
-            | Command::Compact(_)
-            | Command::LeaseGrant { .. }
-            | Command::LeaseRevoke { .. }
-            | Command::LeaseCheckpoint { .. }
-            | Command::Alarm(_)
-            | Command::Load(_)
-            | Command::Auth(_) => ClusterVersion::V1,
-            Command::Migration(command) => command.step.min_version(),
-        }
-    }
-
     pub fn name(&self) -> &'static str {
         match self {
             Command::Put(_) => "Put",
@@ -165,17 +147,6 @@ impl Command {
             Command::Load(_) => "Load",
             Command::Migration(_) => "Migration",
             Command::Auth(command) => command.name(),
-        }
-    }
-}
-
-impl AnyCommand {
-    /// Returns the lowest cluster version at which this command may be proposed. The match has no
-    /// wildcard, so that every new command must declare its version.
-    pub fn min_version(&self) -> ClusterVersion {
-        match self {
-            AnyCommand::Keyspace(command) => command.min_version(),
-            AnyCommand::Root(command) => command.min_version(),
         }
     }
 }

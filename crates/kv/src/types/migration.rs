@@ -8,7 +8,6 @@ use super::load::Version;
 use super::{ApiError, LeaseId, Revision};
 use Stage::{Diverged, Following, Forwarding, Holding, Primary, Stopped};
 use bytes::Bytes;
-use quorate_engine::ClusterVersion;
 use std::fmt;
 use std::sync::Arc;
 
@@ -388,37 +387,6 @@ pub enum Step {
 }
 
 impl Step {
-    /// Returns the oldest cluster version at which every member can decode this step.
-    pub(super) fn min_version(&self) -> ClusterVersion {
-        match self {
-            Step::Start { .. }
-            | Step::Revisions { .. }
-            | Step::BeginCopy { .. }
-            | Step::Forget { .. }
-            | Step::Versions { .. }
-            | Step::EndCopy { .. }
-            | Step::Leases { .. }
-            | Step::Users { .. }
-            | Step::UsersChanged
-            | Step::Compact { .. }
-            | Step::Forward
-            | Step::Hold { .. }
-            | Step::Abort { .. }
-            | Step::Unfenced { .. }
-            | Step::Finish { .. }
-            | Step::Promote { .. }
-            | Step::Stop
-            | Step::Diverge { .. } => ClusterVersion::V3,
-            Step::TakeOver { .. }
-            | Step::Guard(_)
-            | Step::Replaced { .. }
-            | Step::Observed(_)
-            | Step::Written { .. }
-            | Step::Compared { .. }
-            | Step::Token { .. } => ClusterVersion::V4,
-        }
-    }
-
     /// Returns the key versions that the step stores.
     #[doc(hidden)]
     pub fn versions(&self) -> &[Version] {

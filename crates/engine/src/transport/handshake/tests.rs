@@ -181,39 +181,12 @@ fn the_dialer_wants_the_one_it_dialed() {
     assert!(matches!(verdict_on(elsewhere), Verdict::Refuse(Refusal::ClusterIdMismatch { .. })));
 }
 
-fn verdict() -> impl Strategy<Value = Verdict> {
-    let id = || any::<u64>();
-    let refusal = prop_oneof![
-        (id(), id()).prop_map(|(a, b)| Refusal::ClusterIdMismatch {
-            local: ClusterId(a),
-            remote: ClusterId(b)
-        }),
-        any::<(u32, u32)>().prop_map(|(local, remote)| Refusal::Version { local, remote }),
-        (id(), id())
-            .prop_map(|(a, b)| Refusal::WrongMember { wanted: NodeId(a), local: NodeId(b) }),
-        id().prop_map(|a| Refusal::OwnId { id: NodeId(a) }),
-        id().prop_map(|a| Refusal::RemovedMember { id: NodeId(a) }),
-        id().prop_map(|a| Refusal::UnknownMember { id: NodeId(a) }),
-        (id(), id(), id()).prop_map(|(a, b, c)| Refusal::IncarnationMismatch {
-            id: NodeId(a),
-            expected: DirectoryMark(b),
-            found: DirectoryMark(c)
-        }),
-        id().prop_map(|a| Refusal::Unproven { id: NodeId(a) }),
-        id().prop_map(|a| Refusal::NotMet { id: NodeId(a) }),
-    ];
-    prop_oneof![Just(Verdict::Accept), refusal.prop_map(Verdict::Refuse)]
-}
-
 proptest! {
     #[test]
     fn greetings_round_trip_and_garbage_does_not_panic(
-        verdict in verdict(),
-        bulk in any::<bool>(),
+        reply in <Nested as Encoding<HelloReply>>::arbitrary(),
         garbage in proptest::collection::vec(any::<u8>(), 0..120),
     ) {
-        let kind = if bulk { StreamKind::Bulk } else { StreamKind::Messages };
-        let reply = HelloReply { hello: Hello { kind, ..hello() }, verdict };
         let mut out = BytesMut::new();
         encode_hello_reply(&reply, &mut out);
         let bytes = out.freeze();
