@@ -14,10 +14,9 @@
 //! A member that joins inherits the cluster's fingerprint. A member that has already applied
 //! entries without computing a fingerprint has none, and all peers accept it.
 
-use quorate_engine::boot::side_file;
+use quorate_engine::boot::marker_file::MarkerFile;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::BOOT_INDEX;
-use quorate_engine::transport::DirectoryMark;
 use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::Applier;
 use quorate_kv::mvcc::{KeyspaceView, ReadError};
@@ -38,9 +37,8 @@ pub(super) fn load_or_compute(
     applier: &Applier,
 ) -> Result<Option<Fingerprint>, StorageError> {
     let incarnation = applier.store().identity().incarnation;
-    let prefix = format!("{} ", DirectoryMark::of(incarnation));
-    let line = side_file::read(disk, &data_dir.join(FILE))?;
-    let recorded = line.and_then(|line| Fingerprint::parse(line.strip_prefix(&prefix)?));
+    let content = MarkerFile::new(data_dir.join(FILE), incarnation).read(disk)?;
+    let recorded = content.as_deref().and_then(Fingerprint::parse);
     if recorded.is_some() {
         return Ok(recorded);
     }
@@ -61,8 +59,7 @@ pub fn record(
     fingerprint: Fingerprint,
 ) -> Result<(), StorageError> {
     disk.create_dir_all(&data_dir.join("member"))?;
-    let line = format!("{} {fingerprint}", DirectoryMark::of(incarnation));
-    side_file::set(disk, &data_dir.join(FILE), Some(&line))
+    MarkerFile::new(data_dir.join(FILE), incarnation).write(disk, &fingerprint.to_string())
 }
 
 fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {

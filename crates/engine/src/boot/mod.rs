@@ -17,7 +17,8 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
-pub(crate) mod marker_file;
+#[doc(hidden)]
+pub mod marker_file;
 #[doc(hidden)]
 pub mod probation;
 mod recovery;

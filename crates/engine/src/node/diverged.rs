@@ -2,12 +2,12 @@
 //!
 //! A file keeps them across restarts, as one line of `GROUP@INDEX` pairs.
 
-use crate::boot::side_file;
+use crate::boot::marker_file::MarkerFile;
 use crate::io::Disk;
 use crate::managed::Diverged;
 use crate::runtime::lock;
 use crate::types::{GroupId, LogIndex, StorageError};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +15,7 @@ const FILE: &str = "member/diverged-groups";
 
 #[cfg_attr(test, derive(Default))]
 pub(super) struct DivergedGroups {
-    path: PathBuf,
+    file: MarkerFile,
     groups: Mutex<Diverged>,
     /// Saves each request the lock.
     is_empty: AtomicBool,
@@ -24,14 +24,14 @@ pub(super) struct DivergedGroups {
 impl DivergedGroups {
     /// Skips what is damaged in the file, because a leader finds those replicas again.
     pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<DivergedGroups, StorageError> {
-        let path = data_dir.join(FILE);
+        let file = MarkerFile::unmarked(data_dir.join(FILE));
         let parse = |pair: &str| {
             let (group, index) = pair.split_once('@')?;
             Some((GroupId(group.parse().ok()?), LogIndex(index.parse().ok()?)))
         };
-        let line = side_file::read(disk, &path)?.unwrap_or_default();
+        let line = file.read(disk)?.unwrap_or_default();
         let groups: Diverged = line.split(' ').filter_map(parse).collect();
-        Ok(DivergedGroups { path, is_empty: groups.is_empty().into(), groups: Mutex::new(groups) })
+        Ok(DivergedGroups { file, is_empty: groups.is_empty().into(), groups: Mutex::new(groups) })
     }
 
     pub fn all(&self) -> Diverged {
@@ -45,7 +45,12 @@ impl DivergedGroups {
     pub fn save(&self, disk: &dyn Disk, groups: Diverged) -> Result<(), StorageError> {
         let pairs =
             Vec::from_iter(groups.iter().map(|(group, index)| format!("{}@{}", group.0, index.0)));
-        side_file::set(disk, &self.path, (!pairs.is_empty()).then(|| pairs.join(" ")).as_deref())?;
+        if pairs.is_empty() {
+            self.file.remove(disk)?;
+        } else {
+            self.file.write(disk, &pairs.join(" "))?;
+        }
+
         *lock(&self.groups) = groups;
         self.is_empty.store(pairs.is_empty(), Ordering::Release);
         Ok(())
