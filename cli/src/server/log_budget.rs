@@ -1,7 +1,8 @@
 //! Bounds the log output that clients can cause, by giving each log statement a budget of bytes.
 //!
 //! A statement that has spent its budget is sampled, and the others are unaffected. The server's own
-//! repeated warnings have tighter limits (`LogThrottle`).
+//! repeated warnings have tighter limits (`LogThrottle`). One of those cannot serve here: this limit
+//! applies to every statement, so it must pass an ordinary burst of distinct lines in full.
 
 use std::collections::BTreeMap;
 

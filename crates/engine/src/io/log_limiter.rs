@@ -1,5 +1,9 @@
 //! Rate limiting for log lines that any remote party could trigger in bulk. Each kind of line has
 //! its own `LogThrottle`, up to a fixed number of kinds.
+//!
+//! Use a `LogThrottle` for one line, and a `LogLimiter` for a line that is limited per peer or per
+//! cause. Neither suits the core, whose parts report events instead of logging, and space them by the
+//! election timeout.
 #![allow(clippy::disallowed_methods, reason = "real listeners limit their log in real time")]
 
 use super::{LogThrottle, Mono};

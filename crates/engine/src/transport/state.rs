@@ -37,7 +37,9 @@ pub(super) struct Context {
     pub timeouts: Timeouts,
     /// Rate limit for answering member list requests.
     pub roster_limit: RateLimiter,
-    /// Rate limit for log lines about rejected connections.
+    /// Rate limit for log lines about rejected connections. A `LogLimiter` would allow one line per host
+    /// and interval. This allows several, because one host can be rejected for several reasons at once,
+    /// and it also caps the lines of all hosts together.
     pub rejection_log_limit: RateLimiter,
     pub dial_backs: DialBacks,
     /// The requests of peers to be dialed: the peer's address, and the token to present.
