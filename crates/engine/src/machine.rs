@@ -161,7 +161,7 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
         machine.trees().iter().map(|tree| tree.bytes()).sum()
     }
 
-    /// Returns the storage behind `InMemory` or `InStore`.
+    /// Returns the storage behind `InMemory` or `InStore`. A machine that wraps another returns that one's.
     #[doc(hidden)]
     fn backing(&mut self) -> Option<&mut dyn Backing> {
         None

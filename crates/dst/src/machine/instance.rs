@@ -7,7 +7,7 @@ use crate::kit::invariants::{Violation, catch_panic};
 use crate::value::Value;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::extension::opener::{Opener, RecordSource, Replica, Source};
-use quorate_engine::extension::{ApplyHooks, CoreHooks};
+use quorate_engine::extension::CoreHooks;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::managed::{Command, Managed, Reply, Services};
 use quorate_engine::multiraft::output::BOOT_INDEX;
@@ -197,7 +197,7 @@ impl<'a> Instance<'a> {
     /// Begins a snapshot of a store of the application's own.
     pub fn snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let (trees, index) = (self.copy_trees()?, self.applied);
-        let records = Services::snapshot_records(&mut self.machine)?;
+        let records = self.machine.backing().map_or(Ok(None), |backing| backing.records())?;
         Ok(records.map(|records| Snapshot { index, trees, records }))
     }
 

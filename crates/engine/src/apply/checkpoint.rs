@@ -310,7 +310,9 @@ impl<M: StateMachine> Applier<M> {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             state.is_changed = false;
             metas.insert(group, state.meta.encode());
-            self.syncs.groups.extend(M::Extension::needs_sync(&mut state.machine).then_some(group));
+            if state.needs_sync() {
+                self.syncs.groups.insert(group);
+            }
         }
         let part = BTreeSet::from_iter(
             groups

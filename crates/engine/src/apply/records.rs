@@ -128,7 +128,9 @@ impl<M: StateMachine> Applier<M> {
     /// Returns the records that belong to the snapshot that `pin` has just returned.
     pub(crate) fn records(&mut self, group: GroupId) -> Result<Option<RecordStream>, StorageError> {
         let state = self.groups.get_mut(&group).expect("a pinned group is loaded");
-        let source = M::Extension::snapshot_records(&mut state.machine)?;
+        let Some(backing) = state.machine.backing() else { return Ok(None) };
+        let source = backing.records()?;
+
         let may_split = self.root.version >= ClusterVersion::V4;
         Ok(source.map(|source| RecordStream {
             source: Mutex::new(Some(source)),

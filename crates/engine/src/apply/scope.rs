@@ -52,11 +52,10 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn are_skipped_groups_stored(&mut self) -> bool {
-        self.groups.iter_mut().filter(|(group, _)| !self.scope.changed.contains(group)).all(
-            |(_, state)| {
-                state.is_stored(&self.store) && !M::Extension::needs_sync(&mut state.machine)
-            },
-        )
+        self.groups
+            .iter_mut()
+            .filter(|(group, _)| !self.scope.changed.contains(group))
+            .all(|(_, state)| state.is_stored(&self.store) && !state.needs_sync())
     }
 
     /// Returns the groups to visit after the checkpoint that has covered `written`.

@@ -4,8 +4,8 @@
 //! and written once every store has been synced. A store may be ahead of it, so all groups keep applying
 //! meanwhile, and each pauses only for its own sync.
 
-use super::Applier;
 use super::loan::Loan;
+use super::{Applier, GroupState};
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
@@ -17,6 +17,13 @@ pub(super) struct Syncs {
     /// The groups that the running checkpoint waits for.
     pub groups: BTreeSet<GroupId>,
     pub job: Option<Box<CheckpointJob>>,
+}
+
+impl<M: StateMachine> GroupState<M> {
+    /// Returns whether the application's own store has commits that are not durable.
+    pub(super) fn needs_sync(&mut self) -> bool {
+        self.machine.backing().is_some_and(|backing| backing.needs_sync())
+    }
 }
 
 impl<M: StateMachine> Loan<M> {

@@ -1,6 +1,5 @@
 //! The hooks that run on the apply worker.
 
-use super::opener::RecordSource;
 use crate::apply::policy::CheckpointPolicy;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
@@ -147,22 +146,10 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         LogIndex::ZERO
     }
 
-    /// Returns whether the state outside the trees has changes that are not durable.
-    #[doc(hidden)]
-    fn needs_sync(machine: &mut M) -> bool {
-        false
-    }
-
-    /// Makes those changes durable.
+    /// Makes the state outside the trees durable. Called if its `Backing` needs a sync.
     #[doc(hidden)]
     fn sync(machine: &mut M) -> Result<(), StorageError> {
         Ok(())
-    }
-
-    /// Returns the state outside the trees, to be sent in a Raft snapshot after them.
-    #[doc(hidden)]
-    fn snapshot_records(machine: &mut M) -> Result<Option<RecordSource>, StorageError> {
-        Ok(None)
     }
 
     /// Runs after the commands of a batch are applied, and may add to `batch`. `before` is the

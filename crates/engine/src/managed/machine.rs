@@ -291,10 +291,6 @@ impl Managed {
         self.machine
     }
 
-    pub(super) fn backing_mut(&mut self) -> Option<&mut dyn Backing> {
-        self.machine.backing()
-    }
-
     pub(super) fn opened_at(&self) -> LogIndex {
         self.opened_at
     }
@@ -388,6 +384,10 @@ impl StateMachine for Managed {
 
     fn state_hash(&self) -> u64 {
         if self.opened_at > self.applied { UNKNOWN_HASH } else { self.machine.state_hash() }
+    }
+
+    fn backing(&mut self) -> Option<&mut dyn Backing> {
+        self.machine.backing()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Connects a `Managed` machine to the applier.
 
 use super::{Diverged, Services};
+use crate::StateMachine;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
 use crate::effects::effect::Effect;
 use crate::extension::ApplyHooks;
-use crate::extension::opener::RecordSource;
 use crate::managed::backup::PinJob;
 use crate::managed::timers::Summary;
 use crate::managed::{AnyReply, Command, Managed, Operation, Reply, RequestError};
@@ -56,7 +56,7 @@ impl ApplyHooks<Managed> for Services {
     }
 
     fn on_cluster_version(machine: &mut Managed, version: ClusterVersion) {
-        if let Some(backing) = machine.backing_mut().filter(|_| version >= ClusterVersion::V3) {
+        if let Some(backing) = machine.backing().filter(|_| version >= ClusterVersion::V3) {
             backing.allow_journal();
         }
     }
@@ -66,7 +66,7 @@ impl ApplyHooks<Managed> for Services {
     }
 
     fn on_command_batch(machine: &mut Managed, begins: bool) {
-        if let Some(backing) = machine.backing_mut() {
+        if let Some(backing) = machine.backing() {
             backing.on_command_batch(begins);
         }
     }
@@ -79,16 +79,8 @@ impl ApplyHooks<Managed> for Services {
         machine.opened_at()
     }
 
-    fn needs_sync(machine: &mut Managed) -> bool {
-        machine.backing_mut().is_some_and(|backing| backing.needs_sync())
-    }
-
     fn sync(machine: &mut Managed) -> Result<(), StorageError> {
         machine.sync()
-    }
-
-    fn snapshot_records(machine: &mut Managed) -> Result<Option<RecordSource>, StorageError> {
-        machine.backing_mut().map_or(Ok(None), |backing| backing.records())
     }
 
     fn end_batch(machine: &Managed, before: LogIndex, batch: &mut AppliedBatch<Managed>) {
