@@ -127,3 +127,110 @@ impl Lifecycle {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{GROUP, ME, MEMBERS, assert_decided, facts};
+    use crate::multiraft::output::BOOT_INDEX;
+    use crate::types::GroupInfo;
+
+    const DESTROY: ClusterCommand =
+        ClusterCommand::DestroyGroup { group: GROUP, only_in: Some(Phase::Deleted) };
+
+    fn catalogue_with(phase: Phase) -> Catalogue {
+        Catalogue::founded([(GROUP, GroupInfo { phase, ..GroupInfo::default() })], &MEMBERS)
+    }
+
+    /// Returns whether the member proposes to destroy the group at `now_ms`.
+    fn destroys(lifecycle: &mut Lifecycle, now_ms: u64, leads_root: bool) -> bool {
+        let mut facts = facts();
+        facts.config.deleted_grace_ms = 100;
+        facts.now_ms = now_ms;
+
+        let mut out = Decisions::default();
+        lifecycle.destroy_deleted(&facts, leads_root, &mut out);
+        match &out.take()[..] {
+            [] => false,
+            [Decision::ProposeCluster(command)] if *command == DESTROY => true,
+            other => panic!("decided {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_deleted_group_is_destroyed_after_the_grace_period_and_again_if_that_is_lost() {
+        let mut lifecycle = Lifecycle::new(&catalogue_with(Phase::Deleted), BTreeMap::new());
+        let retry_ms = 100 + facts().config.request_ms();
+        let times = [0, 99, 100, retry_ms - 1, retry_ms];
+        let destroyed = times.map(|now_ms| destroys(&mut lifecycle, now_ms, true));
+        assert_eq!(destroyed, [false, false, true, false, true]);
+
+        lifecycle.follow_catalogue(&Catalogue::default());
+        assert!(!destroys(&mut lifecycle, 10 * retry_ms, true), "it is gone");
+    }
+
+    #[test]
+    fn a_change_of_leader_restarts_the_grace_period() {
+        let mut lifecycle = Lifecycle::new(&catalogue_with(Phase::Deleted), BTreeMap::new());
+        assert!(!destroys(&mut lifecycle, 0, true));
+        assert!(!destroys(&mut lifecycle, 100, false));
+        assert!(!destroys(&mut lifecycle, 150, true));
+        assert!(destroys(&mut lifecycle, 250, true));
+    }
+
+    #[test]
+    fn a_group_that_is_deleted_again_gets_a_full_grace_period() {
+        let mut lifecycle = Lifecycle::new(&catalogue_with(Phase::Deleted), BTreeMap::new());
+        assert!(!destroys(&mut lifecycle, 0, true));
+
+        lifecycle.phase_changed(GROUP, Phase::Serving);
+        lifecycle.phase_changed(GROUP, Phase::Deleted);
+        assert!(!destroys(&mut lifecycle, 100, true));
+        assert!(destroys(&mut lifecycle, 200, true));
+    }
+
+    #[test]
+    fn a_destroyed_group_keeps_its_log_while_a_checkpoint_has_the_group() {
+        let mut catalogue = catalogue_with(Phase::Serving);
+        let mut lifecycle = Lifecycle::new(&catalogue, BTreeMap::new());
+        catalogue.groups.remove(&GROUP);
+        lifecycle.end_replica(GROUP);
+        lifecycle.follow_catalogue(&catalogue);
+
+        let mut out = Decisions::default();
+        lifecycle.drop_logs(&[(GROUP, LogIndex(7))], &mut out);
+        assert_decided!(out, []);
+        lifecycle.drop_logs(&[(GroupId::ROOT, LogIndex(9))], &mut out);
+        assert_decided!(out, [Decision::DropLog(GROUP)]);
+    }
+
+    #[test]
+    fn a_log_is_kept_for_its_replica_until_the_groups_creation_is_replayed() {
+        let log = Boot { last: LogIndex(7), ..Boot::default() };
+        let mut lifecycle = Lifecycle::new(&Catalogue::default(), BTreeMap::from([(GROUP, log)]));
+        let mut out = Decisions::default();
+        lifecycle.drop_logs(&[], &mut out);
+        assert_decided!(out, []);
+
+        let catalogue = catalogue_with(Phase::Serving);
+        let replica = lifecycle.begin_replica(ME, GROUP, &catalogue.groups[&GROUP]);
+        assert!(replica.has_log);
+        assert_eq!((replica.boot.applied, replica.boot.last), (BOOT_INDEX, LogIndex(7)));
+        assert!(lifecycle.orphan(GROUP).is_none());
+    }
+
+    #[test]
+    fn only_an_initial_voter_starts_with_the_groups_configuration() {
+        let catalogue = catalogue_with(Phase::Serving);
+        let mut lifecycle = Lifecycle::new(&catalogue, BTreeMap::new());
+
+        let initial = lifecycle.begin_replica(ME, GROUP, &catalogue.groups[&GROUP]);
+        assert!(!initial.has_log);
+        assert_eq!(initial.boot.last, BOOT_INDEX);
+        assert_eq!(initial.boot.conf.voters, MEMBERS);
+
+        let later = lifecycle.begin_replica(NodeId(4), GROUP, &catalogue.groups[&GROUP]);
+        assert_eq!(later.boot.last, LogIndex::ZERO);
+        assert_eq!(later.boot.conf.voters, []);
+    }
+}

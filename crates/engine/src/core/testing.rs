@@ -42,3 +42,40 @@ pub fn root_led_by(leader: NodeId) -> GroupState {
     state.soft.role = if leader == ME { Role::Leader } else { Role::Follower };
     state
 }
+
+/// A non-root group.
+pub const GROUP: GroupId = GroupId(2);
+
+/// Takes the decisions from `$out`, and asserts that they match a slice pattern.
+macro_rules! assert_decided {
+    ($out:expr, $pattern:pat $(if $guard:expr)?) => {{
+        let decisions = $out.take();
+        assert!(matches!(&decisions[..], $pattern $(if $guard)?), "decided {decisions:#?}");
+    }};
+}
+pub(super) use assert_decided;
+
+mod replicas;
+pub use replicas::{acknowledge, add_follower, add_leader, damage, snapshot_at};
+
+pub fn group_led_by(leader: NodeId) -> GroupState {
+    let mut state = root_led_by(leader);
+    state.soft.group = GROUP;
+    state
+}
+
+pub fn ids<C: FromIterator<NodeId>>(ids: &[u64]) -> C {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+pub fn cluster_mut(facts: &mut Facts) -> &mut ClusterState {
+    Arc::make_mut(&mut facts.cluster)
+}
+
+/// Lists `GROUP` in the catalogue with `placement`.
+pub fn place(facts: &mut Facts, placement: crate::types::placement::Placement) {
+    let catalogue = &mut cluster_mut(facts).catalogue;
+    let listed = Arc::make_mut(catalogue.groups.entry(GROUP).or_default());
+    listed.placement = Some(Box::new(placement));
+    catalogue.has_placed = true;
+}

@@ -317,3 +317,214 @@ fn health(facts: &Facts) -> Health {
         leader_matched: status.last.0,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{
+        ME, MEMBERS, add_follower, assert_decided, cluster_mut, facts, root_led_by,
+    };
+
+    const REMOVAL: MembershipChange = MembershipChange::Remove { id: MEMBERS[2] };
+
+    /// The leader of the root group, whose peers have been connected for long enough to be healthy.
+    struct Leader {
+        facts: Facts,
+        root: GroupState,
+        membership: Membership,
+        out: Decisions,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            let mut facts = facts();
+            facts.now_ms = facts.config.healthy_ms;
+            let root = root_led_by(ME);
+            Leader { facts, root, membership: Membership::default(), out: Decisions::default() }
+        }
+
+        fn id(&self) -> RequestId {
+            RequestId { origin: self.facts.config.origin, seq: 9 }
+        }
+
+        fn request_in(&mut self, stamp: Term, change: MembershipChange) {
+            let requester = (ME, self.id(), stamp);
+            self.membership.on_request(
+                &self.facts,
+                &self.root,
+                requester,
+                Some(change),
+                &mut self.out,
+            );
+        }
+
+        fn request(&mut self, change: MembershipChange) {
+            self.request_in(Term::ZERO, change);
+        }
+
+        /// Lets Raft drop the removal of member 3, because another change is not applied yet.
+        fn drop_removal(&mut self) {
+            let conf = RootChange::Remove(MEMBERS[2]).conf_change(self.id(), &*self.facts.cluster);
+            self.membership.on_dropped(&self.facts, &conf, Dropped::ConfPending, &mut self.out);
+        }
+
+        fn tick(&mut self) {
+            self.membership.tick(&self.facts, &self.root, &mut self.out);
+        }
+
+        /// Returns the change that was proposed or the error that was sent, if either was.
+        fn outcome(&mut self) -> Option<Result<RootChange, Error>> {
+            match &self.out.take()[..] {
+                [] => None,
+                [Decision::Step(GroupId::ROOT, Input::ProposeConfChange(conf))] => {
+                    Some(Ok(decode_context(&conf.context).unwrap().1))
+                }
+                [
+                    Decision::SendMembership {
+                        message: NodeMessage::MembershipRefused { error, .. },
+                        ..
+                    },
+                ] => Some(Err(error.clone())),
+                other => panic!("decided {other:?}"),
+            }
+        }
+    }
+
+    fn creation() -> ClusterCommand {
+        ClusterCommand::CreateGroup { name: "shop".into(), quota_bytes: 0 }
+    }
+
+    #[test]
+    fn a_stamped_request_is_handled_only_by_the_leader_of_its_term() {
+        let mut leader = Leader::new();
+        leader.root.soft.term = Term(5);
+        leader.request_in(Term(4), REMOVAL);
+        assert_eq!(leader.outcome(), None);
+        leader.request_in(Term(5), REMOVAL);
+        assert_eq!(leader.outcome(), Some(Ok(RootChange::Remove(MEMBERS[2]))));
+
+        leader.root = root_led_by(MEMBERS[1]);
+        leader.root.soft.term = Term(5);
+        leader.request_in(Term(5), REMOVAL);
+        assert_eq!(leader.outcome(), None, "the requester resends it");
+        leader.request(REMOVAL);
+        assert_eq!(leader.outcome(), Some(Err(Error::NotLeader)), "nobody resends it");
+    }
+
+    #[test]
+    fn a_removal_begins_with_a_departure_as_soon_as_a_group_is_proposed() {
+        let mut leader = Leader::new();
+        leader.membership.note_proposal(&creation());
+        leader.request(REMOVAL);
+
+        let departure = RootChange::Depart(Box::new(RootChange::Remove(MEMBERS[2])));
+        assert_eq!(leader.outcome(), Some(Ok(departure)));
+    }
+
+    #[test]
+    fn a_departure_needs_a_healthy_majority_of_the_voters_that_stay() {
+        let mut leader = Leader::new();
+        leader.membership.note_proposal(&creation());
+        let now_ms = leader.facts.now_ms;
+        for peer in leader.facts.other_members() {
+            leader.facts.peers.set_connected(peer, false, now_ms);
+        }
+
+        leader.facts.peers.set_connected(MEMBERS[1], true, now_ms);
+        leader.request(REMOVAL);
+        assert_eq!(leader.outcome(), Some(Err(Error::Unhealthy)), "it has only just connected");
+
+        leader.facts.now_ms += leader.facts.config.healthy_ms;
+        leader.request(REMOVAL);
+        assert!(matches!(leader.outcome(), Some(Ok(RootChange::Depart(_)))));
+    }
+
+    #[test]
+    fn a_change_that_looks_invalid_is_judged_again_once_the_log_is_applied() {
+        let mut leader = Leader::new();
+        add_follower(&mut leader.facts, GroupId::ROOT, 5);
+        leader.root.applied = LogIndex(4);
+        let peer_urls = vec!["http://c:2380".to_string()];
+        let members = &mut cluster_mut(&mut leader.facts).members;
+        members.get_mut(&MEMBERS[2]).unwrap().peer_urls = peer_urls.clone();
+
+        leader.request(MembershipChange::Add { peer_urls, learner: true, unix_seconds: 1 });
+        leader.tick();
+        assert_eq!(leader.outcome(), None);
+
+        // The last entry removes the member that had the URL.
+        cluster_mut(&mut leader.facts).members.remove(&MEMBERS[2]);
+        leader.root.applied = LogIndex(5);
+        leader.tick();
+        assert!(matches!(leader.outcome(), Some(Ok(RootChange::Add(_)))));
+    }
+
+    #[test]
+    fn a_refusal_waits_for_the_log_no_longer_than_an_election_timeout() {
+        let mut leader = Leader::new();
+        add_follower(&mut leader.facts, GroupId::ROOT, 5);
+        leader.request(MembershipChange::Remove { id: NodeId(9) });
+        assert_eq!(leader.outcome(), None);
+
+        leader.facts.now_ms += leader.facts.election_ms();
+        leader.tick();
+        assert_eq!(leader.outcome(), Some(Err(Error::MemberNotFound)));
+    }
+
+    #[test]
+    fn a_change_waits_until_the_joint_configuration_is_left() {
+        let mut leader = Leader::new();
+        leader.root.conf.voters_outgoing = MEMBERS.to_vec();
+        leader.request(REMOVAL);
+        leader.tick();
+        assert_eq!(leader.outcome(), None);
+
+        leader.root.conf.voters_outgoing.clear();
+        leader.tick();
+        assert_eq!(leader.outcome(), Some(Ok(RootChange::Remove(MEMBERS[2]))));
+    }
+
+    #[test]
+    fn a_change_that_has_waited_is_proposed_only_if_it_is_still_valid() {
+        let mut leader = Leader::new();
+        leader.drop_removal();
+        leader.tick();
+        assert_eq!(leader.outcome(), Some(Ok(RootChange::Remove(MEMBERS[2]))));
+
+        leader.drop_removal();
+        cluster_mut(&mut leader.facts).members.remove(&MEMBERS[2]);
+        leader.tick();
+        assert_decided!(
+            leader.out,
+            [Decision::FailRequest { seq: 9, error: Error::MemberNotFound }]
+        );
+    }
+
+    #[test]
+    fn a_waiting_change_outlives_neither_the_leadership_nor_its_request() {
+        let mut leader = Leader::new();
+        leader.drop_removal();
+        leader.membership.on_deposed();
+        leader.tick();
+        assert_eq!(leader.outcome(), None);
+
+        leader.drop_removal();
+        leader.facts.now_ms += leader.facts.config.request_ms();
+        leader.tick();
+        assert_eq!(leader.outcome(), None);
+    }
+
+    #[test]
+    fn only_a_read_that_began_after_the_election_makes_the_membership_current() {
+        let mut group = root_led_by(ME);
+        group.led_since_ms = 100;
+        let mut membership = Membership::default();
+
+        for (start_ms, is_current) in [(Some(100), false), (None, false), (Some(101), true)] {
+            assert!(membership.begin_read());
+            assert!(!membership.begin_read(), "one is under way");
+            membership.on_read_ended(start_ms);
+            assert_eq!(membership.is_current_for(&group), is_current, "{start_ms:?}");
+        }
+    }
+}

@@ -70,3 +70,81 @@ pub fn votes_in(conf: &ConfState, voter: NodeId, node: NodeId) -> bool {
     // A replica without a snapshot knows nothing of the others.
     conf.voters.contains(&voter) || conf.voters.is_empty() && voter != node
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::change::RootChange;
+    use crate::core::testing::{
+        GROUP, ME, MEMBERS, acknowledge, add_leader, cluster_mut, facts, ids, place, root_led_by,
+    };
+    use crate::types::placement::Placement;
+    use crate::types::{ConfChangeKind, RequestId};
+
+    fn facts_without(leaving: NodeId) -> Facts {
+        let mut facts = facts();
+        cluster_mut(&mut facts).departing =
+            Some((RequestId::default(), RootChange::Remove(leaving)));
+        facts
+    }
+
+    /// Returns the next step, if there is one group on all members and it has `voters`.
+    fn next_step(facts: &Facts, voters: &[u64]) -> Option<Departure> {
+        departure(facts, &root_led_by(ME), |test| test(&ConfState::of_voters(ids(voters))))
+    }
+
+    #[test]
+    fn a_removal_completes_only_when_every_group_is_known_to_lack_the_member() {
+        let facts = facts_without(MEMBERS[2]);
+        assert!(next_step(&facts, &[1, 2, 3]).is_none());
+        assert!(next_step(&facts, &[]).is_none(), "the configuration is not known yet");
+
+        let Some(Departure::Complete(conf)) = next_step(&facts, &[1, 2]) else { panic!() };
+        assert_eq!(conf.changes, [(ConfChangeKind::Remove, MEMBERS[2])]);
+    }
+
+    #[test]
+    fn a_removal_waits_while_the_member_holds_a_placed_replica() {
+        let mut facts = facts_without(MEMBERS[2]);
+        place(&mut facts, Placement { holders: ids(&[2, 3]), ..Placement::default() });
+        assert!(next_step(&facts, &[1, 2]).is_none());
+
+        place(&mut facts, Placement { holders: ids(&[2]), ..Placement::default() });
+        assert!(matches!(next_step(&facts, &[1, 2]), Some(Departure::Complete(_))));
+    }
+
+    #[test]
+    fn a_leader_never_completes_its_own_removal() {
+        let step = next_step(&facts_without(ME), &[2, 3]);
+        assert!(matches!(step, Some(Departure::HandOver { leaving }) if leaving == ids(&[1])));
+    }
+
+    #[test]
+    fn a_departing_leader_is_succeeded_only_by_a_voter_that_has_caught_up() {
+        let mut facts = facts_without(ME);
+        add_leader(&mut facts, GROUP, 5);
+        acknowledge(&mut facts, GROUP, MEMBERS[1], 6);
+        acknowledge(&mut facts, GROUP, MEMBERS[2], 5);
+        assert_eq!(staying_voters(&facts, GROUP), Some(ids(&[2])));
+
+        facts.host.silence.lose(MEMBERS[1]);
+        assert_eq!(staying_voters(&facts, GROUP), Some(ids(&[])));
+
+        cluster_mut(&mut facts).departing = None;
+        assert_eq!(staying_voters(&facts, GROUP), None, "this leader stays");
+    }
+
+    #[test]
+    fn a_new_voter_counts_only_after_the_joint_configuration() {
+        let after = ConfState::of_voters(ids(&[1, 2]));
+        let joint = ConfState { voters_outgoing: ids(&[1, 3]), ..after.clone() };
+        assert_eq!(MEMBERS.map(|voter| votes_in(&joint, voter, ME)), [true, false, true]);
+        assert_eq!(MEMBERS.map(|voter| votes_in(&after, voter, ME)), [true, true, false]);
+    }
+
+    #[test]
+    fn an_empty_replica_assumes_that_the_others_vote_and_that_it_does_not() {
+        let unknown = ConfState::default();
+        assert_eq!(MEMBERS.map(|voter| votes_in(&unknown, voter, ME)), [false, true, true]);
+    }
+}

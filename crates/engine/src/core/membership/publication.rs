@@ -73,3 +73,75 @@ impl Publication {
         member.is_learner && member.incarnation.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{ME, MEMBERS, cluster_mut, facts, root_led_by};
+    use crate::types::{Incarnation, Member, NodeId};
+
+    fn own_entry(facts: &mut Facts) -> &mut Member {
+        cluster_mut(facts).members.get_mut(&ME).unwrap()
+    }
+
+    #[test]
+    fn a_member_publishes_until_the_membership_has_its_attributes() {
+        let mut facts = facts();
+        let root = root_led_by(MEMBERS[1]);
+        let mut publication = Publication::default();
+        assert!(publication.command_due(&facts, &root_led_by(NodeId::NONE)).is_none());
+        assert!(publication.command_due(&facts, &root).is_some());
+
+        publication.on_proposed(4, facts.now_ms);
+        assert!(publication.command_due(&facts, &root).is_none(), "one is under way");
+
+        assert_eq!(publication.take_request(), Some(4));
+        own_entry(&mut facts).name = facts.config.name.clone();
+        assert!(publication.command_due(&facts, &root).is_none());
+
+        facts.config.client_urls.push("http://a:2379".into());
+        assert!(publication.command_due(&facts, &root).is_some());
+    }
+
+    #[test]
+    fn a_wiped_member_does_not_publish_over_the_registered_directory() {
+        let mut facts = facts();
+        own_entry(&mut facts).incarnation = Some(Incarnation(99));
+        assert!(Publication::default().command_due(&facts, &root_led_by(MEMBERS[1])).is_none());
+    }
+
+    #[test]
+    fn a_request_is_given_up_when_it_has_failed_or_after_two_election_timeouts() {
+        let mut facts = facts();
+        let mut publication = Publication::default();
+        publication.on_proposed(4, 0);
+        assert_eq!(publication.take_lost_request(&facts, |_| false), Some(4));
+
+        publication.on_proposed(5, 0);
+        facts.now_ms = 2 * facts.election_ms() - 1;
+        assert_eq!(publication.take_lost_request(&facts, |_| true), None);
+        facts.now_ms += 1;
+        assert_eq!(publication.take_lost_request(&facts, |_| true), Some(5));
+    }
+
+    #[test]
+    fn a_learner_asks_once_per_election_timeout_until_it_is_promoted() {
+        let mut facts = facts();
+        own_entry(&mut facts).is_learner = true;
+        let mut publication = Publication::default();
+        assert!(!publication.take_promotion_turn(&facts), "it is to stay a learner");
+
+        publication.seek_promotion();
+        assert!(publication.take_promotion_turn(&facts));
+        assert!(!publication.take_promotion_turn(&facts));
+        facts.now_ms += facts.election_ms();
+        assert!(publication.take_promotion_turn(&facts));
+
+        // After its promotion, it does not undo an operator's demotion.
+        for is_learner in [false, true] {
+            own_entry(&mut facts).is_learner = is_learner;
+            facts.now_ms += facts.election_ms();
+            assert!(!publication.take_promotion_turn(&facts));
+        }
+    }
+}

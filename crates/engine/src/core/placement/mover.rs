@@ -141,3 +141,164 @@ fn reconfigure(changes: Vec<(ConfChangeKind, NodeId)>) -> MoveStep {
     let joint = changes.len() > 1;
     MoveStep::Reconfigure(ConfChange { changes, joint, auto_leave: joint, ..ConfChange::default() })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{GROUP, ME, facts, ids};
+    use crate::types::{ConfState, Term};
+    use quorate_raft::{PeerState, PeerStatus};
+
+    const TERM: Term = Term(2);
+    /// The leader's first entry.
+    const FIRST: LogIndex = LogIndex(5);
+
+    /// This member as the leader of a group on the members 1, 2 and 3, with a log that ends at 10.
+    struct Move {
+        facts: Facts,
+        placement: Placement,
+        status: Status,
+        mover: Mover,
+    }
+
+    impl Move {
+        fn to(target: &[u64]) -> Move {
+            let placement = Placement {
+                homes: ids(&[1, 2, 3]),
+                target: ids(target),
+                mover: TERM,
+                ..Placement::default()
+            };
+            let last = LogIndex(10);
+            let status = Status {
+                id: ME,
+                term: TERM,
+                commit: last,
+                applied: last,
+                last,
+                conf: ConfState::of_voters(ids(&[1, 2, 3])),
+                ..Status::default()
+            };
+            Move { facts: facts(), placement, status, mover: Mover::default() }
+        }
+
+        fn acknowledge(&mut self, id: u64, index: u64) {
+            let id = NodeId(id);
+            let matched = LogIndex(index);
+            self.facts.host.silence.heard(id);
+            self.status.progress.retain(|peer| peer.id != id);
+            self.status.progress.push(PeerStatus {
+                id,
+                learner: self.status.conf.learners.contains(&id),
+                state: PeerState::Replicate,
+                matched,
+                next: matched.next(),
+                inflight: 0,
+                active: true,
+            });
+        }
+
+        fn step(&mut self) -> Option<MoveStep> {
+            self.mover.next_step(&self.facts, (GROUP, &self.placement), &self.status, FIRST)
+        }
+
+        fn reported_stage(&mut self) -> Option<Stage> {
+            match self.step()? {
+                MoveStep::Report(PlaceCommand::Report { stage, term: TERM, .. }) => Some(stage),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_leader_changes_nothing_until_the_root_group_knows_its_term() {
+        let mut it = Move::to(&[1, 2, 4]);
+        it.placement.mover = Term(1);
+        assert_eq!(it.reported_stage(), Some(Stage::Taken));
+
+        it.placement.mover = TERM;
+        assert_eq!(it.step(), Some(reconfigure(vec![(AddLearner, NodeId(4))])));
+        assert_eq!(it.mover.added_after(NodeId(4)), Some(it.status.last));
+    }
+
+    #[test]
+    fn a_change_waits_until_all_earlier_ones_are_applied() {
+        let mut it = Move::to(&[1, 2, 4]);
+        it.status.applied = FIRST.prev();
+        assert_eq!(it.step(), None, "an earlier leader may have proposed one");
+
+        it.status.applied = LogIndex(10);
+        it.mover.on_proposed(LogIndex(11));
+        assert_eq!(it.step(), None, "this leader has proposed one");
+
+        it.status.applied = LogIndex(11);
+        it.status.conf.voters_outgoing = ids(&[1, 2]);
+        assert_eq!(it.step(), None, "the configuration is joint");
+
+        it.status.conf.voters_outgoing.clear();
+        assert!(it.step().is_some());
+    }
+
+    #[test]
+    fn a_learner_replaces_a_voter_in_one_joint_change_once_it_has_caught_up() {
+        let mut it = Move::to(&[1, 2, 4]);
+        it.status.conf.learners = ids(&[4]);
+        it.acknowledge(2, 10);
+        it.acknowledge(4, FIRST.0 - 1);
+        assert_eq!(it.step(), None);
+
+        it.acknowledge(4, 9);
+        assert_eq!(it.step(), None);
+
+        // It need not reach what was committed since, or it would never do so under steady writes.
+        it.acknowledge(4, 10);
+        it.status.commit = LogIndex(20);
+        let Some(MoveStep::Reconfigure(change)) = it.step() else { panic!() };
+        assert_eq!(change.changes, [(AddVoter, NodeId(4)), (AddLearner, NodeId(3))]);
+        assert!(change.joint && change.auto_leave);
+    }
+
+    #[test]
+    fn the_voters_change_only_if_a_majority_of_the_target_is_present() {
+        let mut it = Move::to(&[1, 2]);
+        it.acknowledge(2, 10);
+        it.acknowledge(3, 10);
+        it.facts.host.silence.lose(NodeId(2));
+        assert_eq!(it.step(), None);
+
+        it.acknowledge(2, 10);
+        assert_eq!(it.step(), Some(reconfigure(vec![(AddLearner, NodeId(3))])));
+    }
+
+    #[test]
+    fn a_leader_that_is_to_leave_hands_over_instead_of_demoting_itself() {
+        let mut it = Move::to(&[2, 3]);
+        it.acknowledge(2, 10);
+        it.acknowledge(3, 10);
+        assert_eq!(it.step(), Some(MoveStep::HandOver(ids(&[2, 3]))));
+    }
+
+    #[test]
+    fn a_leader_without_a_successor_among_the_voters_promotes_one_first() {
+        let mut it = Move::to(&[4]);
+        it.status.conf.learners = ids(&[4]);
+        it.acknowledge(4, 10);
+        assert_eq!(it.step(), Some(reconfigure(vec![(AddVoter, NodeId(4))])));
+    }
+
+    #[test]
+    fn an_old_replica_is_removed_a_grace_period_after_the_arrival_is_recorded() {
+        let mut it = Move::to(&[1, 2]);
+        it.status.conf = ConfState { learners: ids(&[3]), ..ConfState::of_voters(ids(&[1, 2])) };
+        assert_eq!(it.reported_stage(), Some(Stage::Arrived));
+
+        it.placement.homes = it.placement.target.clone();
+        for _ in 0..GRACE_TICKS_MIN {
+            assert_eq!(it.step(), None);
+        }
+        assert_eq!(it.step(), Some(reconfigure(vec![(Remove, NodeId(3))])));
+
+        it.status.conf.learners.clear();
+        assert_eq!(it.reported_stage(), Some(Stage::Cleared));
+    }
+}

@@ -190,3 +190,161 @@ impl Moves {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{
+        GROUP, ME, MEMBERS, add_leader, assert_decided, cluster_mut, facts, ids, place, snapshot_at,
+    };
+    use crate::types::placement::{Reason, Stage};
+    use crate::types::{Member, Term};
+
+    fn proposed(out: &mut Decisions) -> Vec<PlaceCommand> {
+        let command = |decision| match decision {
+            Decision::ProposeCluster(ClusterCommand::Place(command)) => command,
+            other => panic!("decided {other:?}"),
+        };
+        out.take().into_iter().map(command).collect()
+    }
+
+    fn on(members: &[u64]) -> Placement {
+        Placement {
+            copies: members.len() as u64,
+            homes: ids(members),
+            target: ids(members),
+            holders: ids(members),
+            ..Placement::default()
+        }
+    }
+
+    fn message(from: u64, term: u64, body: MessageBody) -> Message {
+        Message { group: GROUP, from: NodeId(from), to: ME, term: Term(term), body }
+    }
+
+    #[test]
+    fn a_report_is_repeated_once_per_election_timeout_whatever_its_index() {
+        let report = |stage, index| PlaceCommand::Report {
+            group: GROUP,
+            moves: 1,
+            term: Term(2),
+            index: LogIndex(index),
+            stage,
+        };
+        let mut facts = facts();
+        let mut moves = Moves::default();
+        let mut out = Decisions::default();
+
+        moves.propose(&facts, report(Stage::Taken, 5), &mut out);
+        moves.propose(&facts, report(Stage::Taken, 6), &mut out);
+        moves.propose(&facts, report(Stage::Arrived, 7), &mut out);
+        assert_eq!(proposed(&mut out), [report(Stage::Taken, 5), report(Stage::Arrived, 7)]);
+
+        facts.now_ms += facts.election_ms();
+        moves.propose(&facts, report(Stage::Taken, 8), &mut out);
+        assert_eq!(proposed(&mut out), [report(Stage::Taken, 8)]);
+    }
+
+    #[test]
+    fn a_replica_is_recreated_only_after_one_leader_has_missed_its_member_for_long() {
+        let mut facts = facts();
+        let fourth = Member { id: NodeId(4), ..facts.cluster.members[&ME].clone() };
+        cluster_mut(&mut facts).members.insert(fourth.id, fourth);
+        place(&mut facts, on(&[1, 2, 3]));
+        facts.host.silence.heard(NodeId(2));
+        facts.host.silence.heard(NodeId(4));
+
+        let lost_ms = facts.config.lost_ms;
+        let mut moves = Moves::default();
+        let mut plan = |now_ms, leads_root| {
+            let mut out = Decisions::default();
+            facts.now_ms = now_ms;
+            moves.plan(&facts, leads_root, &mut out);
+            proposed(&mut out)
+        };
+        assert_eq!(plan(0, true), []);
+        assert_eq!(plan(lost_ms, false), []);
+        assert_eq!(plan(lost_ms, true), [], "a new leadership counts from its beginning");
+        assert_eq!(plan(2 * lost_ms - 1, true), []);
+
+        let target = ids(&[1, 2, 4]);
+        let expected = PlaceCommand::Move { group: GROUP, moves: 0, target, reason: Reason::Lost };
+        assert_eq!(plan(2 * lost_ms, true), [expected]);
+    }
+
+    #[test]
+    fn an_empty_replica_ignores_what_may_be_meant_for_its_discarded_predecessor() {
+        let mut facts = facts();
+        place(&mut facts, Placement { cleared: (LogIndex(20), Term(3)), ..on(&[1, 2, 3]) });
+        facts.host.add(facts.config.raft_config(GROUP), quorate_raft::Boot::default());
+        let accepts =
+            |term, body| Moves::default().is_for_current_replica(&facts, &message(2, term, body));
+        let snapshot = |index| MessageBody::Snapshot { meta: snapshot_at(index) };
+        let heartbeat = |commit| MessageBody::Heartbeat { commit: LogIndex(commit), context: 0 };
+
+        assert!(accepts(3, snapshot(21)));
+        assert!(!accepts(3, snapshot(20)), "the predecessor may be in its configuration");
+        assert!(!accepts(2, snapshot(21)), "that leader may count the predecessor as a voter");
+
+        assert!(accepts(3, heartbeat(0)));
+        assert!(!accepts(3, heartbeat(7)), "only the predecessor had that entry");
+
+        let vote =
+            MessageBody::Vote { last_index: LogIndex(30), last_term: Term(3), forced: false };
+        assert!(!accepts(4, vote));
+    }
+
+    #[test]
+    fn a_leader_ignores_acknowledgements_from_before_it_added_the_learner() {
+        let mut facts = facts();
+        add_leader(&mut facts, GROUP, 5);
+        let status = facts.replica(GROUP).status();
+        let placement = Placement { target: ids(&[1, 2, 4]), mover: status.term, ..on(&[1, 2, 3]) };
+        place(&mut facts, placement.clone());
+
+        let mut moves = Moves::default();
+        let mover = moves.movers.entry(GROUP).or_default();
+        let step = mover.next_step(&facts, (GROUP, &placement), &status, status.applied);
+        assert!(matches!(step, Some(MoveStep::Reconfigure(_))));
+
+        let counts = |from, index| {
+            let reply = MessageBody::AppendReply { index, reject: None };
+            moves.is_for_current_replica(&facts, &message(from, status.term.0, reply))
+        };
+        assert!(!counts(4, status.last));
+        assert!(counts(4, status.last.next()));
+        assert!(counts(MEMBERS[1].0, status.last));
+    }
+
+    #[test]
+    fn a_departed_log_is_dropped_after_the_checkpoints_and_reported_once_that_is_durable() {
+        let mut facts = facts();
+        let at = LogIndex(30);
+        place(&mut facts, Placement { left: BTreeMap::from([(ME, at)]), ..on(&[2, 3]) });
+        let mut moves = Moves::default();
+        let mut out = Decisions::default();
+
+        moves.drop_departed_logs(&facts, at.prev(), &mut out);
+        moves.report_forgotten(&facts, false, &mut out);
+        assert_decided!(out, []);
+
+        moves.drop_departed_logs(&facts, at, &mut out);
+        moves.drop_departed_logs(&facts, at, &mut out);
+        assert_decided!(out, [Decision::DropLog(GROUP)]);
+
+        facts.host.drop_log(GROUP);
+        moves.report_forgotten(&facts, false, &mut out);
+        assert_decided!(out, []);
+
+        let batch = facts.host.seal().unwrap();
+        facts.host.persisted(batch.id);
+        moves.report_forgotten(&facts, false, &mut out);
+        assert_eq!(proposed(&mut out), [PlaceCommand::Forgotten { group: GROUP, member: ME, at }]);
+
+        // The root group has recorded it.
+        place(&mut facts, on(&[2, 3]));
+        facts.now_ms += facts.election_ms();
+        moves.report_forgotten(&facts, false, &mut out);
+        assert_decided!(out, []);
+    }
+}

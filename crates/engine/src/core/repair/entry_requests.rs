@@ -102,3 +102,92 @@ fn reply(
     let committed = committed.unwrap_or_default();
     out.send_repair(peer, RepairMessage::EntryReply { request, holding, committed });
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::decision::Decision;
+    use crate::core::testing::{GROUP, MEMBERS, add_follower, assert_decided, damage, facts};
+    use crate::effects::jobs::WalJob;
+    use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+    use crate::types::Term;
+
+    const PEER: NodeId = MEMBERS[1];
+
+    fn request(index: u64) -> EntryRequest {
+        let index = LogIndex(index);
+        EntryRequest { group: GROUP, round: 1, from: index, to: index, term: BOOT_TERM }
+    }
+
+    fn follower() -> Facts {
+        let mut facts = facts();
+        add_follower(&mut facts, GROUP, 10);
+        facts
+    }
+
+    /// Returns the holding and the committed entry that the reply reports, if there is a reply.
+    fn answer(
+        facts: &Facts,
+        request: EntryRequest,
+        unstarted_last: Option<u64>,
+    ) -> Option<(Holding, (LogIndex, Term))> {
+        let mut out = Decisions::default();
+        answer_entry_request(facts, PEER, request, unstarted_last.map(LogIndex), &mut out);
+        match out.take().pop()? {
+            Decision::SendRepair(PEER, RepairMessage::EntryReply { holding, committed, .. }) => {
+                Some((holding, committed))
+            }
+            other => panic!("decided {other:?}"),
+        }
+    }
+
+    fn holding(facts: &Facts, request: EntryRequest) -> Holding {
+        answer(facts, request, None).expect("a reply").0
+    }
+
+    #[test]
+    fn an_entry_is_absent_only_if_the_log_ends_before_it_or_has_another_term_there() {
+        let facts = follower();
+        assert_eq!(holding(&facts, request(11)), Holding::Absent);
+        assert_eq!(holding(&facts, EntryRequest { term: Term(2), ..request(5) }), Holding::Absent);
+        assert_eq!(holding(&facts, request(BOOT_INDEX.0)), Holding::Trimmed);
+    }
+
+    #[test]
+    fn a_log_whose_replica_has_not_started_is_not_reported_as_absent() {
+        let facts = facts();
+        let holding = |last| answer(&facts, request(5), last).map(|(holding, _)| holding);
+        assert_eq!(holding(Some(5)), None);
+        assert_eq!(holding(Some(4)), Some(Holding::Absent));
+        assert_eq!(holding(None), Some(Holding::Absent));
+    }
+
+    #[test]
+    fn a_damaged_entry_is_unconfirmed_only_if_it_may_be_a_torn_write() {
+        let mut facts = follower();
+        damage(&mut facts, GROUP, 5, true);
+        damage(&mut facts, GROUP, 10, false);
+        assert_eq!(holding(&facts, request(5)), Holding::Damaged);
+        assert_eq!(holding(&facts, request(10)), Holding::Unconfirmed);
+    }
+
+    #[test]
+    fn a_reply_names_the_last_committed_entry_up_to_the_requested_one() {
+        let mut facts = follower();
+        damage(&mut facts, GROUP, 5, true);
+        let committed = |index| answer(&facts, request(index), None).unwrap().1;
+        assert_eq!(committed(5), (LogIndex(5), BOOT_TERM));
+        assert_eq!(committed(12), (LogIndex(10), BOOT_TERM));
+    }
+
+    #[test]
+    fn an_entry_that_the_wal_cannot_read_gets_no_reply() {
+        let facts = follower();
+        let mut out = Decisions::default();
+        answer_entry_request(&facts, PEER, request(5), None, &mut out);
+        assert_decided!(out, [Decision::Wal(WalJob::Repair(WalRepairJob::ReadForPeer(PEER, _)))]);
+
+        send_entries(&facts, PEER, request(5), Vec::new(), &mut out);
+        assert_decided!(out, []);
+    }
+}

@@ -260,3 +260,49 @@ impl Repair {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::decision::Decision;
+    use crate::core::testing::{
+        GROUP, MEMBERS, add_follower, assert_decided, cluster_mut, facts, group_led_by,
+    };
+    use crate::effects::jobs::WalJob;
+
+    #[test]
+    fn a_snapshot_is_asked_only_of_peers_that_can_answer_and_must_cover_what_was_handed_out() {
+        let mut facts = facts();
+        add_follower(&mut facts, GROUP, 10);
+        let group = GroupState { applied: LogIndex(8), ..group_led_by(MEMBERS[1]) };
+        let mut repair = Repair::new(1, Vec::new());
+        assert_eq!(repair.need(&facts, &group).sources, [], "nothing is damaged");
+
+        repair.store.on_quarantined(&facts, GROUP, false, &mut Decisions::default());
+        let need = repair.need(&facts, &group);
+        assert_eq!(need.sources, MEMBERS[1..]);
+        assert_eq!(need.at_least, LogIndex(10));
+
+        facts.peers.set_connected(MEMBERS[1], false, 0);
+        assert_eq!(repair.need(&facts, &group).sources, [MEMBERS[2]]);
+
+        cluster_mut(&mut facts).version = ClusterVersion::V1;
+        facts.peers.set_supported_version(MEMBERS[2], ClusterVersion::V1);
+        assert_eq!(repair.need(&facts, &group).sources, []);
+    }
+
+    #[test]
+    fn the_wal_format_rises_once_and_only_with_the_cluster_version() {
+        let mut facts = facts();
+        let mut repair = Repair::new(1, Vec::new());
+        let mut out = Decisions::default();
+        cluster_mut(&mut facts).version = ClusterVersion::V1;
+        repair.follow_cluster_version(&facts, &mut out);
+        assert_decided!(out, []);
+
+        cluster_mut(&mut facts).version = ClusterVersion::V2;
+        repair.follow_cluster_version(&facts, &mut out);
+        repair.follow_cluster_version(&facts, &mut out);
+        assert_decided!(out, [Decision::Wal(WalJob::Repair(WalRepairJob::RaiseFormat(2)))]);
+    }
+}

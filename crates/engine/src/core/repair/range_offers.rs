@@ -91,3 +91,86 @@ impl Pauses {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{GROUP, MEMBERS, add_follower, assert_decided, facts, group_led_by};
+    use crate::effects::jobs::ApplyWorkerJob;
+
+    const FIRST: NodeId = MEMBERS[1];
+    const SECOND: NodeId = MEMBERS[2];
+
+    /// Returns a replica that has applied all that it has handed out, which is up to index 10.
+    fn replica() -> (Facts, GroupState) {
+        let mut facts = facts();
+        add_follower(&mut facts, GROUP, 10);
+        (facts, GroupState { applied: LogIndex(10), ..group_led_by(FIRST) })
+    }
+
+    #[test]
+    fn a_replica_that_is_ahead_pauses_where_it_is_and_offers_once() {
+        let (facts, state) = replica();
+        let mut pauses = Pauses::default();
+        let mut out = Decisions::default();
+        pauses.on_request(&facts, &state, FIRST, LogIndex(4), &mut out);
+        assert_decided!(
+            out,
+            [
+                Decision::LimitApplying { group: GROUP, limit: Some(LogIndex(10)) },
+                Decision::Apply(ApplyWorkerJob::Repair(ApplyRepairJob::PinRanges(GROUP)))
+            ]
+        );
+
+        pauses.on_request(&facts, &state, FIRST, LogIndex(10), &mut out);
+        assert_decided!(out, [Decision::LimitApplying { limit: Some(LogIndex(10)), .. }]);
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_offers_when_it_reaches_the_requested_index() {
+        let (facts, mut state) = replica();
+        let mut pauses = Pauses::default();
+        let mut out = Decisions::default();
+        pauses.on_request(&facts, &state, FIRST, LogIndex(12), &mut out);
+        state.applied = LogIndex(11);
+        pauses.on_applied(&state, &mut out);
+        assert_decided!(out, [Decision::LimitApplying { limit: Some(LogIndex(12)), .. }]);
+
+        state.applied = LogIndex(12);
+        pauses.on_applied(&state, &mut out);
+        assert_decided!(
+            out,
+            [Decision::Apply(ApplyWorkerJob::Repair(ApplyRepairJob::PinRanges(_)))]
+        );
+    }
+
+    #[test]
+    fn a_pause_ends_when_every_requester_has_released_it() {
+        let (facts, state) = replica();
+        let mut pauses = Pauses::default();
+        for requester in [FIRST, SECOND] {
+            pauses.on_request(&facts, &state, requester, LogIndex(4), &mut Decisions::default());
+        }
+
+        let mut out = Decisions::default();
+        pauses.on_release(0, FIRST, GROUP, &mut out);
+        assert_decided!(out, []);
+        pauses.on_release(0, SECOND, GROUP, &mut out);
+        assert_decided!(out, [Decision::LimitApplying { group: GROUP, limit: None }]);
+    }
+
+    #[test]
+    fn further_requests_do_not_prolong_a_pause_beyond_an_election_timeout() {
+        let (mut facts, state) = replica();
+        let mut pauses = Pauses::default();
+        pauses.on_request(&facts, &state, FIRST, LogIndex(4), &mut Decisions::default());
+        facts.now_ms = facts.election_ms() - 1;
+        pauses.on_request(&facts, &state, SECOND, LogIndex(12), &mut Decisions::default());
+
+        let mut out = Decisions::default();
+        pauses.end_due(facts.now_ms, &mut out);
+        assert_decided!(out, []);
+        pauses.end_due(facts.election_ms(), &mut out);
+        assert_decided!(out, [Decision::LimitApplying { group: GROUP, limit: None }]);
+    }
+}

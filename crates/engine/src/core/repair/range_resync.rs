@@ -354,3 +354,198 @@ impl RangeResyncs {
         Refusal::Handled
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{GROUP, ME, MEMBERS, assert_decided, facts, snapshot_at};
+    use crate::multiraft::wire::SnapshotItem;
+    use bytes::Bytes;
+
+    const INDEX: LogIndex = LogIndex(10);
+
+    /// Returns the ID of the member's pinned snapshot.
+    fn pin_of(member: NodeId) -> u64 {
+        2 * member.0 + 1
+    }
+
+    /// A member whose peers have offered it no whole snapshot.
+    struct Collector {
+        facts: Facts,
+        ranges: RangeResyncs,
+        out: Decisions,
+    }
+
+    impl Collector {
+        fn waiting() -> Collector {
+            let mut it =
+                Collector { facts: facts(), ranges: Default::default(), out: Default::default() };
+            it.review(true);
+            it
+        }
+
+        fn collecting() -> Collector {
+            let mut it = Collector::waiting();
+            assert_eq!(it.await_round(), 2 * it.facts.election_ms());
+            it
+        }
+
+        /// Has requested the first chunk from itself, the first of three sources.
+        fn fetching() -> Collector {
+            let mut it = Collector::collecting();
+            let round = MEMBERS.map(|from| it.offer(from, INDEX, 7)).into_iter().flatten().next();
+            let (transfer, _) = round.unwrap().combine(ME).unwrap();
+            it.ranges.propose(GROUP, transfer);
+            it.ranges.on_restore(GROUP, true);
+
+            it.request_chunk(None);
+            assert_eq!(it.requested(), (ME, 0));
+            it
+        }
+
+        fn review(&mut self, may_begin: bool) -> Option<Round> {
+            let sources = self.facts.other_members();
+            let need = Need { sources, at_least: INDEX, is_quarantined: false };
+            self.ranges.review(&self.facts, GROUP, &need, may_begin, &mut self.out)
+        }
+
+        /// Ticks until a round begins, and returns how many milliseconds that took.
+        fn await_round(&mut self) -> u64 {
+            let start_ms = self.facts.now_ms;
+            while self.out.is_empty() && self.facts.now_ms < start_ms + 100_000 {
+                self.facts.now_ms += self.facts.config.tick_ms;
+                self.review(true);
+            }
+            assert_eq!(self.out.take().len(), MEMBERS.len(), "it asks every replica and itself");
+            self.facts.now_ms - start_ms
+        }
+
+        fn time_out_round(&mut self) -> Round {
+            self.facts.now_ms += self.facts.election_ms() * 3 / 4;
+            self.review(true).expect("the round ends before the replicas resume")
+        }
+
+        fn offer(&mut self, from: NodeId, index: LogIndex, digest: u32) -> Option<Round> {
+            let offer =
+                RangeOffer { group: GROUP, meta: snapshot_at(index.0), id: pin_of(from), digest };
+            self.ranges.on_offer(&self.facts, from, offer, &mut self.out)
+        }
+
+        fn request_chunk(&mut self, cursor: Option<(u8, Bytes)>) {
+            let fetch = SnapshotFetch { group: GROUP, id: 0, meta_index: INDEX, cursor };
+            self.ranges.request_chunk(&self.facts, MEMBERS[1], fetch, &mut self.out);
+        }
+
+        fn refuse(&mut self, from: NodeId) -> Refusal {
+            self.ranges.on_refusal(from, GROUP, pin_of(from), INDEX, &mut self.out)
+        }
+
+        /// Returns the source that was asked for a chunk, and the position of that chunk.
+        fn requested(&mut self) -> (NodeId, u64) {
+            match &self.out.take()[..] {
+                [Decision::SendRepair(source, RepairMessage::RangeFetch(fetch))] => {
+                    assert_eq!(fetch.id, pin_of(*source));
+                    (*source, fetch.position)
+                }
+                other => panic!("decided {other:?}"),
+            }
+        }
+    }
+
+    fn sources_of(round: &Round) -> Option<Vec<NodeId>> {
+        let (transfer, _) = round.combine(ME)?;
+        Some(transfer.sources.iter().map(|(source, _)| *source).collect())
+    }
+
+    #[test]
+    fn no_round_begins_while_a_whole_snapshot_is_in_prospect_or_a_peer_is_collecting() {
+        let mut it = Collector::waiting();
+        it.facts.now_ms = 10 * it.facts.election_ms();
+        it.review(false);
+        assert_decided!(it.out, []);
+
+        it.ranges.postpone(&it.facts, GROUP);
+        assert_eq!(it.await_round(), 2 * it.facts.election_ms());
+    }
+
+    #[test]
+    fn the_wait_after_a_failed_round_doubles_up_to_a_limit() {
+        let mut it = Collector::collecting();
+        let waits = [(); 7].map(|()| {
+            it.time_out_round();
+            it.await_round() / it.facts.election_ms()
+        });
+        assert_eq!(waits, [2, 4, 8, 16, 32, 64, 64]);
+    }
+
+    #[test]
+    fn a_higher_offer_makes_every_replica_advance_and_voids_the_lower_ones() {
+        let mut it = Collector::collecting();
+        let higher = INDEX.next();
+        assert!(it.offer(ME, INDEX, 7).is_none());
+        assert!(it.offer(MEMBERS[1], higher, 7).is_none());
+        assert_decided!(
+            it.out,
+            [_, _, Decision::SendRepair(ME, RepairMessage::RangeRequest { at_least, .. })]
+                if *at_least == higher
+        );
+
+        assert!(it.offer(MEMBERS[2], higher, 7).is_none());
+        assert!(it.offer(ME, INDEX, 7).is_none());
+        let round = it.offer(ME, higher, 7).expect("all three have offered");
+        assert_eq!(round.combine(ME).unwrap().1.index, higher);
+    }
+
+    #[test]
+    fn only_offers_with_the_same_digest_are_combined() {
+        let mut it = Collector::collecting();
+        it.offer(ME, INDEX, 7);
+        it.offer(MEMBERS[1], INDEX, 8);
+        let round = it.offer(MEMBERS[2], INDEX, 7).unwrap();
+        assert_eq!(sources_of(&round), Some(vec![ME, MEMBERS[2]]));
+    }
+
+    #[test]
+    fn one_offer_is_not_enough() {
+        let mut it = Collector::collecting();
+        it.offer(MEMBERS[1], INDEX, 7);
+        assert_eq!(sources_of(&it.time_out_round()), None);
+    }
+
+    #[test]
+    fn another_source_continues_at_the_item_where_one_meets_damage() {
+        let mut it = Collector::fetching();
+        let key = Bytes::from_static(b"key");
+        let item = SnapshotItem { kind: 1, key: key.clone(), value: Bytes::new(), live: true };
+        let chunk = SnapshotChunk {
+            group: GROUP,
+            id: pin_of(ME),
+            meta_index: INDEX,
+            items: vec![item; 3],
+            ..SnapshotChunk::default()
+        };
+
+        let (sender, seen) = it.ranges.on_chunk(ME, chunk.clone()).unwrap();
+        assert_eq!((sender, seen.id), (MEMBERS[1], COMBINED_ID));
+        assert!(it.ranges.on_chunk(ME, chunk).is_none(), "its items must not count twice");
+
+        it.request_chunk(Some((1, key)));
+        assert_eq!(it.requested(), (ME, 3));
+        assert_eq!(it.refuse(ME), Refusal::Handled);
+        assert_eq!(it.requested(), (MEMBERS[1], 3));
+    }
+
+    #[test]
+    fn a_fetch_fails_when_every_source_has_refused_an_item_twice() {
+        let mut it = Collector::fetching();
+        let mut source = ME;
+        for next in [2, 3, 1, 2, 3].map(NodeId) {
+            it.refuse(source);
+            source = it.requested().0;
+            assert_eq!(source, next);
+        }
+
+        it.refuse(source);
+        assert_decided!(it.out, [Decision::RefuseFetch(GROUP, INDEX)]);
+    }
+}

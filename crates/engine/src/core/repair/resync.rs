@@ -230,3 +230,158 @@ impl Resyncs {
         resync.ask_at_ms = facts.now_ms + 2 * facts.election_ms();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{
+        GROUP, ME, MEMBERS, add_follower, add_leader, assert_decided, facts, group_led_by,
+        snapshot_at,
+    };
+
+    const SOURCE: NodeId = MEMBERS[1];
+
+    /// A replica that needs a snapshot at index 10 or later, and has asked a peer for one.
+    struct Damaged {
+        facts: Facts,
+        state: GroupState,
+        need: Need,
+        resyncs: Resyncs,
+        out: Decisions,
+    }
+
+    impl Damaged {
+        fn led_by(leader: NodeId) -> Damaged {
+            let mut facts = facts();
+            if leader == ME {
+                add_leader(&mut facts, GROUP, 10);
+            } else {
+                add_follower(&mut facts, GROUP, 10);
+            }
+
+            let sources = facts.other_members();
+            let mut it = Damaged {
+                facts,
+                state: group_led_by(leader),
+                need: Need { sources, at_least: LogIndex(10), is_quarantined: false },
+                resyncs: Resyncs::default(),
+                out: Decisions::default(),
+            };
+            it.review();
+            assert_decided!(
+                it.out,
+                [Decision::SendRepair(_, RepairMessage::SnapshotRequest { .. })]
+            );
+            it
+        }
+
+        fn review(&mut self) -> bool {
+            let subject = Subject { state: &self.state, is_fetching: false };
+            self.resyncs.review(&self.facts, subject, &self.need, &mut self.out)
+        }
+
+        fn offer(&mut self, index: u64) -> bool {
+            let subject = Subject { state: &self.state, is_fetching: false };
+            let offer = (SOURCE, snapshot_at(index));
+            self.resyncs.on_offer(&self.facts, subject, &self.need, offer, &mut self.out)
+        }
+
+        fn offer_an_old_snapshot(&mut self) {
+            assert!(!self.offer(9));
+            assert_decided!(self.out, [Decision::ReviewResync(GROUP)]);
+        }
+    }
+
+    #[test]
+    fn without_an_offer_the_replica_keeps_applying_and_asks_the_peers_in_turn() {
+        let mut it = Damaged::led_by(SOURCE);
+        for expected in [MEMBERS[1], MEMBERS[2], MEMBERS[1]] {
+            it.facts.now_ms += retry_ms(&it.facts);
+            assert!(it.review());
+            assert!(it.review());
+            assert_decided!(it.out, [Decision::SendRepair(peer, _)] if *peer == expected);
+        }
+    }
+
+    #[test]
+    fn an_old_snapshot_suspends_the_replica_until_the_same_peer_offers_a_new_one() {
+        let mut it = Damaged::led_by(SOURCE);
+        it.offer_an_old_snapshot();
+        assert!(!it.review());
+        assert_decided!(it.out, [Decision::Suspend { group: GROUP, is_suspended: true }]);
+
+        for _ in 0..2 {
+            it.facts.now_ms += retry_ms(&it.facts);
+            it.review();
+            assert_decided!(it.out, [Decision::SendRepair(SOURCE, _)]);
+        }
+
+        assert!(it.offer(10));
+        assert_decided!(it.out, [Decision::Restore { group: GROUP, from: SOURCE, .. }]);
+    }
+
+    #[test]
+    fn a_suspension_ends_after_two_election_timeouts_and_is_followed_by_as_long_a_rest() {
+        let mut it = Damaged::led_by(SOURCE);
+        it.offer_an_old_snapshot();
+        it.review();
+        it.out.take();
+
+        let wait_ms = 2 * it.facts.election_ms();
+        it.facts.now_ms = wait_ms;
+        it.review();
+        it.facts.now_ms = 2 * wait_ms - 1;
+        it.review();
+        assert_decided!(it.out, [Decision::Suspend { group: GROUP, is_suspended: false }]);
+
+        it.facts.now_ms = 2 * wait_ms;
+        it.review();
+        assert_decided!(it.out, [Decision::SendRepair(..)]);
+    }
+
+    #[test]
+    fn a_leader_hands_over_to_the_source_instead_of_suspending_itself() {
+        let mut it = Damaged::led_by(ME);
+        it.offer_an_old_snapshot();
+        assert!(!it.review());
+        assert_decided!(it.out, [Decision::HandOverDamaged { group: GROUP, source: Some(SOURCE) }]);
+
+        it.resyncs.on_transfer_begun(&it.facts, GROUP);
+        it.review();
+        assert_decided!(it.out, []);
+    }
+
+    #[test]
+    fn an_offer_is_ignored_during_a_fetch_and_after_the_repair() {
+        let mut it = Damaged::led_by(SOURCE);
+        it.resyncs.on_restore(GROUP, SOURCE, true, &mut Decisions::default());
+        assert!(!it.offer(20));
+
+        it.resyncs.on_fetch_ended(&it.facts, GROUP, true);
+        it.need.sources.clear();
+        assert!(!it.offer(20));
+        it.review();
+        assert_decided!(it.out, []);
+        assert_eq!(it.resyncs.groups().count(), 0);
+        assert_eq!(it.resyncs.snapshots_installed(), 1);
+    }
+
+    #[test]
+    fn only_an_intact_replica_that_is_far_enough_prepares_a_snapshot_and_only_once() {
+        let state = GroupState { applied: LogIndex(10), ..group_led_by(ME) };
+        let mut resyncs = Resyncs::default();
+        let mut out = Decisions::default();
+        resyncs.on_request(SOURCE, &state, LogIndex(11), false, &mut out);
+        resyncs.on_request(SOURCE, &state, LogIndex(10), true, &mut out);
+        assert_decided!(out, []);
+
+        resyncs.on_request(SOURCE, &state, LogIndex(10), false, &mut out);
+        resyncs.on_request(SOURCE, &state, LogIndex(10), false, &mut out);
+        assert_decided!(out, [Decision::Apply(ApplyWorkerJob::Pin { group: GROUP, to: SOURCE })]);
+
+        let meta = snapshot_at(10);
+        assert!(resyncs.on_pinned(GROUP, SOURCE, Some(&meta), &mut out));
+        assert!(!resyncs.on_pinned(GROUP, SOURCE, Some(&meta), &mut out), "that one is Raft's");
+        assert_decided!(out, [Decision::SendRepair(SOURCE, RepairMessage::SnapshotOffer { .. })]);
+    }
+}

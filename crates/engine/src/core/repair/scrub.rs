@@ -190,3 +190,108 @@ impl Scrubber {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::decision::Decision;
+    use crate::core::testing::facts;
+    use crate::effects::jobs::{StoreJob, WalJob};
+
+    /// A step of the scrubber, with whether it is the first in that file.
+    #[derive(Debug, PartialEq)]
+    enum Read {
+        Store { is_first: bool },
+        Wal { is_first: bool },
+    }
+
+    /// A scrubber that may read 1,000 bytes per tick.
+    struct Member {
+        facts: Facts,
+        scrubber: Scrubber,
+    }
+
+    impl Member {
+        fn new(interval_ms: u64) -> Member {
+            let facts = facts();
+            let bytes_per_second = 1_000 * 1_000 / facts.config.tick_ms;
+            let mut scrubber = Scrubber::default();
+            scrubber.configure(ScrubConfig { interval_ms, bytes_per_second });
+            Member { facts, scrubber }
+        }
+
+        fn tick_at(&mut self, now_ms: u64) -> Option<Read> {
+            let mut out = Decisions::default();
+            self.facts.now_ms = now_ms;
+            self.scrubber.tick(&self.facts, false, &mut out);
+            out.take().into_iter().find_map(|decision| match decision {
+                Decision::Store(StoreJob::Repair(StoreRepairJob::Scrub { is_first, .. })) => {
+                    Some(Read::Store { is_first })
+                }
+                Decision::Wal(WalJob::Repair(WalRepairJob::Scrub { is_first, .. })) => {
+                    Some(Read::Wal { is_first })
+                }
+                _ => None,
+            })
+        }
+
+        fn end_step(&mut self, bytes: u64, is_done: bool) {
+            self.scrubber.on_step(&self.facts, bytes, is_done, &mut Decisions::default());
+        }
+    }
+
+    #[test]
+    fn a_pass_reads_the_store_and_then_the_wal_one_step_at_a_time() {
+        let mut it = Member::new(0);
+        it.scrubber.request(1);
+        assert_eq!(it.tick_at(0), Some(Read::Store { is_first: true }));
+        assert_eq!(it.tick_at(100), None, "the worker is still reading");
+
+        it.end_step(1_000, false);
+        assert_eq!(it.tick_at(200), Some(Read::Store { is_first: false }));
+        it.end_step(500, true);
+        assert_eq!(it.tick_at(300), Some(Read::Wal { is_first: true }));
+        it.end_step(200, true);
+        assert_eq!(it.tick_at(2 * FIRST_PASS_MS), None, "an interval of 0 schedules no pass");
+
+        let status = it.scrubber.status();
+        assert_eq!((status.passes, status.pass_bytes, status.request_done), (1, 1_700, 1));
+    }
+
+    #[test]
+    fn the_first_pass_comes_early_and_the_next_one_an_interval_after_its_start() {
+        let interval_ms = 10 * FIRST_PASS_MS;
+        let mut it = Member::new(interval_ms);
+        assert_eq!(it.tick_at(0), None);
+        assert_eq!(it.tick_at(FIRST_PASS_MS - 1), None);
+        for now_ms in [FIRST_PASS_MS, 2 * FIRST_PASS_MS] {
+            assert!(it.tick_at(now_ms).is_some());
+            it.end_step(0, true);
+        }
+
+        assert_eq!(it.tick_at(FIRST_PASS_MS + interval_ms - 1), None);
+        assert_eq!(it.tick_at(FIRST_PASS_MS + interval_ms), Some(Read::Store { is_first: true }));
+    }
+
+    #[test]
+    fn a_step_that_reads_too_much_delays_the_next_by_whole_ticks() {
+        let mut it = Member::new(0);
+        it.scrubber.request(1);
+        it.tick_at(0);
+        it.end_step(3_900, false);
+        assert_eq!(it.tick_at(200), None);
+        assert!(it.tick_at(300).is_some());
+    }
+
+    #[test]
+    fn a_request_restarts_a_running_pass() {
+        let mut it = Member::new(0);
+        it.scrubber.request(1);
+        it.tick_at(0);
+        it.end_step(0, true);
+
+        it.scrubber.request(2);
+        assert_eq!(it.tick_at(100), Some(Read::Store { is_first: true }));
+        assert_eq!(it.scrubber.status().request_done, 0);
+    }
+}

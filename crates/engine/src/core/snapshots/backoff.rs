@@ -81,3 +81,72 @@ impl Backoffs {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{GROUP, MEMBERS, assert_decided, facts};
+
+    const FOLLOWER: NodeId = MEMBERS[1];
+
+    /// Lets Raft ask a damaged leader for a snapshot, and returns after how many milliseconds it is pinned.
+    fn delay_ms(backoffs: &mut Backoffs, facts: &mut Facts) -> u64 {
+        let wanted_ms = facts.now_ms;
+        let mut out = Decisions::default();
+        backoffs.on_wanted(facts, GROUP, FOLLOWER, true, &mut out);
+        while out.is_empty() && facts.now_ms < wanted_ms + 60_000 {
+            facts.now_ms += facts.config.tick_ms;
+            backoffs.tick(facts.now_ms, |_| true, |_| true, &mut out);
+        }
+        facts.now_ms - wanted_ms
+    }
+
+    #[test]
+    fn a_damaged_leader_doubles_the_delay_up_to_a_limit() {
+        let mut facts = facts();
+        let mut backoffs = Backoffs::default();
+        let delays = [(); 5].map(|()| delay_ms(&mut backoffs, &mut facts) / facts.election_ms());
+        assert_eq!(delays, [1, 2, 4, 8, 8]);
+    }
+
+    #[test]
+    fn a_repair_ends_the_wait_and_resets_the_delay() {
+        let mut facts = facts();
+        let mut backoffs = Backoffs::default();
+        let mut out = Decisions::default();
+        delay_ms(&mut backoffs, &mut facts);
+        backoffs.on_wanted(&facts, GROUP, FOLLOWER, true, &mut out);
+
+        backoffs.tick(facts.now_ms, |_| true, |_| false, &mut out);
+        assert_decided!(out, [Decision::Apply(ApplyWorkerJob::Pin { group: GROUP, to: FOLLOWER })]);
+        assert_eq!(delay_ms(&mut backoffs, &mut facts), facts.election_ms());
+    }
+
+    #[test]
+    fn a_deposed_leader_offers_nothing() {
+        let facts = facts();
+        let mut backoffs = Backoffs::default();
+        let mut out = Decisions::default();
+        backoffs.on_wanted(&facts, GROUP, FOLLOWER, true, &mut out);
+
+        backoffs.tick(0, |_| false, |_| false, &mut out);
+        backoffs.tick(60_000, |_| true, |_| false, &mut out);
+        assert_decided!(out, []);
+    }
+
+    #[test]
+    fn a_failed_transfer_pauses_only_its_group_for_an_election_timeout() {
+        let facts = facts();
+        let mut backoffs = Backoffs::default();
+        let mut out = Decisions::default();
+        backoffs.pause(&facts, GROUP);
+        backoffs.on_wanted(&facts, GROUP, FOLLOWER, false, &mut out);
+        backoffs.on_wanted(&facts, GroupId::ROOT, FOLLOWER, false, &mut out);
+        assert_decided!(out, [Decision::Apply(ApplyWorkerJob::Pin { group: GroupId::ROOT, .. })]);
+
+        assert!(!backoffs.end_pauses(facts.election_ms() - 1));
+        assert!(backoffs.end_pauses(facts.election_ms()));
+        backoffs.tick(facts.election_ms(), |_| true, |_| false, &mut out);
+        assert_decided!(out, [Decision::Apply(ApplyWorkerJob::Pin { group: GROUP, .. })]);
+    }
+}

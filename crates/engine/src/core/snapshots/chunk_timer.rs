@@ -94,3 +94,60 @@ impl ChunkTimer {
         now_ms >= self.progress_ms + idle_ms
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a timer whose first chunk has arrived at `took_ms`, after one repeated request. The next
+    /// chunk is requested at that time.
+    fn after_a_retry(took_ms: u64) -> ChunkTimer {
+        let mut timer = ChunkTimer::new(RETRY_MS);
+        timer.on_request(0);
+        assert!(timer.take_retry(RETRY_MS));
+        timer.on_chunk(took_ms);
+        timer.on_request(took_ms);
+        timer
+    }
+
+    #[test]
+    fn a_lost_chunk_does_not_slow_the_retries() {
+        let mut timer = after_a_retry(3_000);
+        assert!(!timer.take_retry(3_000 + RETRY_MS - 1));
+        assert!(timer.take_retry(3_000 + RETRY_MS));
+    }
+
+    #[test]
+    fn a_chunk_that_arrives_twice_makes_the_timer_wait_twice_as_long_as_it_took() {
+        let mut timer = after_a_retry(3_000);
+        timer.on_repetition(4_000);
+        assert!(!timer.take_retry(9_999));
+        assert!(timer.take_retry(10_000));
+    }
+
+    #[test]
+    fn a_fast_chunk_restores_the_shortest_interval() {
+        let mut timer = after_a_retry(3_000);
+        timer.on_repetition(3_000);
+        timer.on_chunk(3_100);
+        timer.on_request(3_100);
+        assert!(timer.take_retry(3_100 + RETRY_MS));
+    }
+
+    #[test]
+    fn the_next_request_comes_before_the_senders_pin_expires() {
+        let mut timer = after_a_retry(40_000);
+        timer.on_repetition(80_000);
+        assert!(timer.take_retry(40_000 + PIN_IDLE_MS - 1));
+    }
+
+    #[test]
+    fn a_repetition_that_nobody_asked_for_does_not_keep_a_fetch_alive() {
+        let idle_ms = IDLE_RETRIES * RETRY_MS;
+        let mut timer = ChunkTimer::new(RETRY_MS);
+        timer.on_request(0);
+        timer.on_repetition(idle_ms - 1);
+        assert!(!timer.has_expired(idle_ms - 1));
+        assert!(timer.has_expired(idle_ms));
+    }
+}

@@ -262,3 +262,186 @@ impl Fetches {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{
+        GROUP, MEMBERS, add_follower, assert_decided, facts, group_led_by, snapshot_at,
+    };
+
+    const LEADER: NodeId = MEMBERS[1];
+    const OTHER: NodeId = MEMBERS[2];
+    const INDEX: LogIndex = LogIndex(50);
+    /// The ID of the leader's pinned snapshot.
+    const PIN: u64 = 7;
+
+    fn wanted(group: GroupId, index: u64) -> InstallWanted {
+        InstallWanted { group, from: LEADER, meta: snapshot_at(index) }
+    }
+
+    fn first_chunk() -> SnapshotChunk {
+        SnapshotChunk { group: GROUP, id: PIN, meta_index: INDEX, ..SnapshotChunk::default() }
+    }
+
+    fn cursor() -> Option<(u8, Bytes)> {
+        Some((1, Bytes::from_static(b"key")))
+    }
+
+    /// A follower that has requested the first chunk of the snapshot at `INDEX`.
+    struct Follower {
+        facts: Facts,
+        fetches: Fetches,
+        out: Decisions,
+    }
+
+    impl Follower {
+        fn new() -> Follower {
+            let mut facts = facts();
+            add_follower(&mut facts, GROUP, 5);
+            let mut fetches = Fetches::default();
+            let mut out = Decisions::default();
+
+            assert!(fetches.queue(&facts, wanted(GROUP, INDEX.0), &mut out));
+            assert!(fetches.start(0, |_| false, false, &mut out));
+            assert_decided!(
+                out,
+                [
+                    Decision::Store(StoreJob::Install(InstallStep::Begin { .. })),
+                    Decision::RequestChunk(LEADER, SnapshotFetch { id: 0, cursor: None, .. })
+                ]
+            );
+            Follower { facts, fetches, out }
+        }
+
+        /// Returns whether the chunk is passed to the installer.
+        fn takes(&mut self, from: NodeId, chunk: SnapshotChunk) -> bool {
+            self.fetches.on_chunk(self.facts.now_ms, from, chunk, &mut self.out);
+            match &self.out.take()[..] {
+                [] => false,
+                [Decision::Store(StoreJob::Install(InstallStep::Chunk(_)))] => true,
+                other => panic!("decided {other:?}"),
+            }
+        }
+
+        fn install_first_chunk(&mut self, last: bool, is_repair: bool) {
+            assert!(self.takes(LEADER, first_chunk()));
+            let installed =
+                ChunkInstalled { group: GROUP, id: PIN, ok: true, cursor: cursor(), last };
+            self.fetches.on_chunk_installed(&self.facts, installed, is_repair, &mut self.out);
+        }
+
+        fn tick(&mut self, leader: NodeId, is_repair: bool) {
+            self.fetches.tick(&self.facts, &group_led_by(leader), is_repair, &mut self.out);
+        }
+    }
+
+    #[test]
+    fn only_the_awaited_chunk_of_the_same_pinned_snapshot_is_installed() {
+        let mut it = Follower::new();
+        it.install_first_chunk(false, false);
+        assert_decided!(
+            it.out,
+            [Decision::RequestChunk(LEADER, fetch)] if fetch.id == PIN && fetch.cursor == cursor()
+        );
+
+        let second = || SnapshotChunk { after: cursor(), ..first_chunk() };
+        assert!(!it.takes(LEADER, first_chunk()));
+        assert!(!it.takes(OTHER, second()));
+        assert!(!it.takes(LEADER, SnapshotChunk { id: PIN + 2, ..second() }));
+        assert!(!it.takes(LEADER, SnapshotChunk { meta_index: INDEX.next(), ..second() }));
+        assert!(it.takes(LEADER, second()));
+        assert!(!it.takes(LEADER, second()), "it is being installed");
+    }
+
+    #[test]
+    fn a_snapshot_that_the_log_has_overtaken_is_installed_only_as_a_repair() {
+        let mut it = Follower::new();
+        add_follower(&mut it.facts, GROUP, INDEX.0);
+        it.install_first_chunk(true, false);
+        assert_decided!(it.out, [Decision::RefuseFetch(GROUP, INDEX)]);
+
+        let mut it = Follower::new();
+        add_follower(&mut it.facts, GROUP, INDEX.0);
+        it.install_first_chunk(true, true);
+        assert_decided!(it.out, [Decision::Store(StoreJob::Install(InstallStep::Finish { .. }))]);
+    }
+
+    #[test]
+    fn a_newer_snapshot_replaces_a_fetch_that_still_lacks_chunks() {
+        let mut it = Follower::new();
+        assert!(it.fetches.queue(&it.facts, wanted(GROUP, 60), &mut it.out));
+        assert_decided!(it.out, [Decision::Store(StoreJob::Install(InstallStep::Abort { .. }))]);
+
+        assert!(!it.fetches.abort(GROUP, Some(INDEX), &mut it.out), "that was the earlier fetch");
+        assert!(it.fetches.contains(GROUP));
+    }
+
+    #[test]
+    fn a_fetch_that_has_all_its_chunks_yields_to_no_snapshot_and_no_leader() {
+        let mut it = Follower::new();
+        it.install_first_chunk(true, false);
+        assert_decided!(it.out, [Decision::Store(StoreJob::Install(InstallStep::Finish { .. }))]);
+
+        assert!(!it.fetches.queue(&it.facts, wanted(GROUP, 60), &mut it.out));
+        it.tick(OTHER, false);
+        assert_decided!(
+            it.out,
+            [Decision::Step(GROUP, Input::SnapshotRefused { index: LogIndex(60) })]
+        );
+    }
+
+    #[test]
+    fn a_new_leader_ends_a_fetch_but_a_repair_ends_only_with_its_connection() {
+        let mut it = Follower::new();
+        it.tick(NodeId::NONE, false);
+        it.tick(OTHER, true);
+        assert_decided!(it.out, []);
+
+        it.tick(OTHER, false);
+        assert_decided!(it.out, [Decision::RefuseFetch(GROUP, INDEX)]);
+
+        it.facts.peers.set_connected(LEADER, false, 0);
+        it.tick(LEADER, true);
+        assert_decided!(it.out, [Decision::RefuseFetch(GROUP, INDEX)]);
+    }
+
+    #[test]
+    fn a_silent_sender_is_asked_again_and_then_given_up() {
+        let mut it = Follower::new();
+        it.facts.now_ms = chunk_timer::RETRY_MS;
+        it.tick(LEADER, false);
+        assert_decided!(it.out, [Decision::RequestChunk(LEADER, _)]);
+
+        it.facts.now_ms = 10 * chunk_timer::RETRY_MS;
+        it.tick(LEADER, false);
+        assert_decided!(it.out, [Decision::RefuseFetch(GROUP, INDEX)]);
+    }
+
+    #[test]
+    fn only_a_damaged_root_group_exceeds_the_limit_on_concurrent_fetches() {
+        let facts = facts();
+        let mut fetches = Fetches::default();
+        let mut out = Decisions::default();
+        let start = |fetches: &mut Fetches, is_root_damaged| -> Vec<u64> {
+            let mut out = Decisions::default();
+            fetches.start(0, |group| group == GroupId(3), is_root_damaged, &mut out);
+            let requested = out.take().into_iter().filter_map(|decision| match decision {
+                Decision::RequestChunk(_, fetch) => Some(fetch.group.0),
+                _ => None,
+            });
+            requested.collect()
+        };
+
+        for group in 2..=8 {
+            fetches.queue(&facts, wanted(GroupId(group), 50), &mut out);
+        }
+        assert_eq!(start(&mut fetches, false), [2, 4, 5, 6], "group 3 is paused");
+        fetches.on_durable(GroupId(2));
+        assert_eq!(start(&mut fetches, false), [7]);
+
+        fetches.queue(&facts, wanted(GroupId::ROOT, 50), &mut out);
+        assert_eq!(start(&mut fetches, false), [0; 0]);
+        assert_eq!(start(&mut fetches, true), [GroupId::ROOT.0]);
+    }
+}

@@ -205,3 +205,128 @@ fn keeps_log_for_repair(facts: &Facts, group: &GroupState, damaged_since_ms: Opt
     damaged_since_ms.is_some_and(|since_ms| facts.now_ms < since_ms + PIN_AGE_MS)
         && !facts.other_replicas(group).is_empty()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::{
+        GROUP, ME, MEMBERS, acknowledge, add_leader, damage, facts, group_led_by,
+    };
+
+    const FOLLOWER: NodeId = MEMBERS[1];
+    /// The index that both checkpoints cover.
+    const HELD: u64 = 90;
+    const USUAL: Circumstances =
+        Circumstances { is_short: false, is_quiesced_everywhere: false, damaged_since_ms: None };
+    const SHORT: Circumstances = Circumstances { is_short: true, ..USUAL };
+
+    fn leader() -> Facts {
+        let mut facts = facts();
+        add_leader(&mut facts, GROUP, 100);
+        facts
+    }
+
+    /// Returns a trimmer that has offered `FOLLOWER` a snapshot at index 40.
+    fn with_recipient() -> Trimmer {
+        let mut trimmer = Trimmer::default();
+        trimmer.on_snapshot_offered(0, GROUP, FOLLOWER, LogIndex(40));
+        trimmer
+    }
+
+    /// Returns the index up to which the log may be trimmed, if it may.
+    fn trim(trimmer: &mut Trimmer, facts: &Facts, circumstances: Circumstances) -> Option<u64> {
+        let mut out = Decisions::default();
+        trimmer.trim(facts, &group_led_by(ME), LogIndex(HELD), circumstances, &mut out);
+        match out.take()[..] {
+            [] => None,
+            [Decision::TrimLog { group: GROUP, index, .. }] => Some(index.0),
+            ref other => panic!("decided {other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_entries_after_a_snapshot_are_kept_until_its_recipient_has_caught_up() {
+        let mut facts = leader();
+        let mut trimmer = with_recipient();
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(40));
+
+        acknowledge(&mut facts, GROUP, FOLLOWER, 60);
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(60));
+
+        acknowledge(&mut facts, GROUP, FOLLOWER, 95);
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(HELD));
+        assert!(!trimmer.has_recipients(GROUP));
+    }
+
+    #[test]
+    fn a_recipient_is_forgotten_unless_it_keeps_asking_for_chunks() {
+        let mut facts = leader();
+        let mut trimmer = with_recipient();
+        trimmer.on_chunk_requested(1, &group_led_by(ME), FOLLOWER, LogIndex(40));
+
+        facts.now_ms = SENDING_MS;
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(40));
+        facts.now_ms += 1;
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(HELD));
+    }
+
+    #[test]
+    fn a_short_disk_keeps_entries_for_a_fetch_but_not_for_catching_up() {
+        let mut facts = leader();
+        let mut trimmer = with_recipient();
+        assert_eq!(trim(&mut trimmer, &facts, SHORT), Some(40));
+
+        acknowledge(&mut facts, GROUP, FOLLOWER, 60);
+        assert_eq!(trim(&mut trimmer, &facts, SHORT), Some(HELD));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_a_recipient_that_is_absent_or_behind_a_damaged_entry() {
+        let mut facts = leader();
+        acknowledge(&mut facts, GROUP, FOLLOWER, 60);
+        facts.host.silence.lose(FOLLOWER);
+        assert_eq!(trim(&mut with_recipient(), &facts, USUAL), Some(HELD));
+
+        facts.host.silence.heard(FOLLOWER);
+        damage(&mut facts, GROUP, 70, true);
+        assert_eq!(trim(&mut with_recipient(), &facts, USUAL), Some(HELD));
+    }
+
+    #[test]
+    fn the_retention_yields_to_a_short_disk_and_keeps_no_damaged_entry() {
+        let mut facts = leader();
+        let mut trimmer = Trimmer::default();
+        trimmer.set_retention(60_000, 1 << 30);
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(0));
+        assert_eq!(trim(&mut trimmer, &facts, SHORT), Some(HELD));
+
+        damage(&mut facts, GROUP, 70, true);
+        damage(&mut facts, GROUP, HELD + 1, true);
+        assert_eq!(trim(&mut trimmer, &facts, USUAL), Some(70));
+    }
+
+    #[test]
+    fn a_replica_with_damaged_trees_keeps_its_whole_log_for_a_limited_time() {
+        let mut facts = leader();
+        let mut trimmer = Trimmer::default();
+        let damaged = Circumstances { damaged_since_ms: Some(0), ..USUAL };
+        assert_eq!(trim(&mut trimmer, &facts, damaged), None);
+        let damaged_and_short = Circumstances { is_short: true, ..damaged };
+        assert_eq!(trim(&mut trimmer, &facts, damaged_and_short), Some(HELD));
+
+        facts.now_ms = PIN_AGE_MS;
+        assert_eq!(trim(&mut trimmer, &facts, damaged), Some(HELD));
+    }
+
+    #[test]
+    fn a_group_is_remembered_as_untrimmed_until_a_trim_keeps_nothing() {
+        let facts = leader();
+        let mut trimmer = Trimmer::default();
+        trim(&mut trimmer, &facts, USUAL);
+        assert_eq!(trimmer.take_untrimmed(), [(GROUP, LogIndex(HELD))]);
+
+        trim(&mut trimmer, &facts, USUAL);
+        trim(&mut trimmer, &facts, Circumstances { is_quiesced_everywhere: true, ..USUAL });
+        assert_eq!(trimmer.take_untrimmed(), []);
+    }
+}

@@ -64,3 +64,53 @@ impl Retention {
         self.logs.iter().filter_map(due).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::testing::GROUP;
+
+    /// Returns a retention of 1,600 ms, which rounds ages up to 100 ms.
+    fn retention() -> Retention {
+        let mut retention = Retention::default();
+        retention.set(100 * STEPS, 1 << 20);
+        retention
+    }
+
+    #[test]
+    fn entries_expire_no_sooner_than_the_retention_after_their_checkpoint() {
+        let mut retention = retention();
+        assert_eq!(retention.expired(GROUP, LogIndex(10), 1), LogIndex::ZERO);
+        assert_eq!(retention.expired(GROUP, LogIndex(20), 500), LogIndex::ZERO);
+        assert_eq!(retention.expired(GROUP, LogIndex(20), 1_600), LogIndex::ZERO);
+        assert_eq!(retention.expired(GROUP, LogIndex(20), 1_700), LogIndex(10));
+        assert_eq!(retention.expired(GROUP, LogIndex(20), 2_100), LogIndex(20));
+    }
+
+    #[test]
+    fn a_retention_of_no_bytes_keeps_nothing() {
+        let mut retention = Retention::default();
+        retention.set(1_600, 0);
+        assert_eq!(retention.expired(GROUP, LogIndex(10), 0), LogIndex(10));
+    }
+
+    #[test]
+    fn a_group_without_further_checkpoints_is_due_when_its_entries_expire() {
+        let mut retention = retention();
+        retention.expired(GROUP, LogIndex(10), 0);
+        assert_eq!(retention.due(1_500), []);
+        assert_eq!(retention.due(1_600), [(GROUP, LogIndex(10))]);
+
+        retention.expired(GROUP, LogIndex(10), 1_600);
+        assert_eq!(retention.due(1_700), []);
+    }
+
+    #[test]
+    fn frequent_checkpoints_leave_a_bounded_number_of_marks() {
+        let mut retention = retention();
+        for now_ms in 1..5_000 {
+            retention.expired(GROUP, LogIndex(now_ms), now_ms);
+            assert!(retention.logs[&GROUP].marks.len() as u64 <= STEPS + 1);
+        }
+    }
+}
