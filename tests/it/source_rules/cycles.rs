@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The imports that close the cycles which ARCHITECTURE.md names, as (directory, from, to).
 const KNOWN: &[(&str, &str, &str)] = &[
-    ("crates/engine/src", "backing", "extension"),
     ("crates/engine/src", "machine", "extension"),
     ("crates/engine/src", "extension", "apply"),
     ("crates/engine/src", "extension", "core"),
-    ("crates/engine/src", "workers", "core"),
+    ("crates/engine/src", "extension", "effects"),
     ("crates/engine/src/managed", "machine", "services"),
     ("crates/engine/src/managed", "services", "backup"),
     ("crates/engine/src/runtime", "frontend", "shared"),

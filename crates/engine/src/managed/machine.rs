@@ -7,9 +7,9 @@ use super::sessions::{Session, SessionTable};
 use super::timers::Summary;
 use super::{Command, Indexed, Operation, Reply, RequestError, Services, Stamp};
 use crate::apply::UNKNOWN_HASH;
-use crate::backing::Backing;
-use crate::context::OpenContext;
 use crate::extension::opener::Source;
+use crate::machine::backing::Backing;
+use crate::machine::context::OpenContext;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, SessionId, StateMachine};
@@ -291,10 +291,6 @@ impl Managed {
         self.machine
     }
 
-    pub(super) fn backing_mut(&mut self) -> Option<&mut dyn Backing> {
-        self.machine.backing()
-    }
-
     pub(super) fn opened_at(&self) -> LogIndex {
         self.opened_at
     }
@@ -389,12 +385,16 @@ impl StateMachine for Managed {
     fn state_hash(&self) -> u64 {
         if self.opened_at > self.applied { UNKNOWN_HASH } else { self.machine.state_hash() }
     }
+
+    fn backing(&mut self) -> Option<&mut dyn Backing> {
+        self.machine.backing()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::tests::Blob;
+    use crate::machine::memory::tests::Blob;
     use crate::{InMemory, Term};
     use quorate_storage::btree::Store;
 
