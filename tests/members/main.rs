@@ -8,6 +8,7 @@ mod eviction;
 mod full_disk;
 mod large_commands;
 mod quarantine;
+mod races;
 mod range_repair;
 mod restores;
 mod retention;

@@ -412,4 +412,27 @@ mod tests {
         assert!(lessor.expired(24_000).is_empty());
         assert_eq!(lessor.expired(24_001), [ID]);
     }
+
+    #[test]
+    fn a_keepalive_beside_a_checkpoint_holds_under_the_next_leader() {
+        let mut old = Lessor::default();
+        let mut new = Lessor::default();
+        old.promote(0, 0);
+        granted(&mut old, 0);
+        granted(&mut new, 0);
+
+        // The keepalive arrives while a checkpoint is proposed but not applied. The leader logs
+        // another one if the keepalive asks for it.
+        let mut log = old.checkpoints(5_000, 3_000);
+        assert_eq!(log.len(), 1);
+        if old.renew(ID, 5_001) == renewed(true) {
+            log.push((ID, 0));
+        }
+
+        for (id, remaining_seconds) in log {
+            new.changed(LeaseChange::Checkpoint { id, remaining_seconds }, 5_010);
+        }
+        new.promote(6_000, 1_000);
+        assert_eq!(new.expired(15_000), []);
+    }
 }

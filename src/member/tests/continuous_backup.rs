@@ -5,7 +5,7 @@ use crate::api::dispatch::{Front, Setup};
 use crate::api::rpc_table::Counters;
 use crate::member::handle::RequestLimits;
 use crate::member::start::{self, Running, StartConfig};
-use crate::member::tests::lone_config;
+use crate::member::tests::{lone_config, wait_until};
 use crate::telemetry::logger::SlowThresholds;
 use quorate_backup::continuous::internals::{self as format, histories, prune};
 use quorate_backup::continuous::*;
@@ -25,15 +25,6 @@ use tonic::codegen::Service;
 
 fn io() -> Io {
     Io { disk: Arc::new(MemDisk::new(1)), ..tokio_backend::io(tokio::runtime::Handle::current()) }
-}
-
-async fn wait(what: &str, condition: impl Fn() -> bool) {
-    let clock = io().clock;
-    let deadline = clock.now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(clock.now() < deadline, "timed out: {what}");
-        clock.sleep_until(clock.now() + Duration::from_millis(5)).await;
-    }
 }
 
 /// The only member of a cluster. All such clusters have the same cluster ID.
@@ -65,7 +56,7 @@ impl Member {
         let setup = Setup::new(Arc::default(), shards[0].clone(), shards);
         let front = Front::new(&running.handle, setup);
         io.tasks.spawn("beside", TaskKind::Shared, Box::pin(front.beside()));
-        wait("a leader", || running.handle.has_leader()).await;
+        wait_until("a leader", || running.handle.has_leader()).await;
         Member { running, front, exporter: None, writes_after_leases: false }
     }
 
@@ -144,7 +135,7 @@ impl ObjectStore for Bucket {
         if name.ends_with(".base.gz") && self.stalls_bases.load(Ordering::Relaxed) {
             self.has_stalled_a_base.store(true, Ordering::Relaxed);
             return Box::pin(async move {
-                wait("the upload", || !self.stalls_bases.load(Ordering::Relaxed)).await;
+                wait_until("the upload", || !self.stalls_bases.load(Ordering::Relaxed)).await;
                 self.objects.put(name, data).await
             });
         }
@@ -224,12 +215,12 @@ async fn a_revision_from_during_an_upload_is_not_reported_as_of_its_end() {
     bucket.stalls_bases.store(true, Ordering::Relaxed);
     let mut outdated_ms = 0;
     let writes = async {
-        wait("the first base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
+        wait_until("the first base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
         member.put("a").await;
         outdated_ms = io().clock.wall_ms();
-        wait("a segment", || has(".changes.gz") && io().clock.wall_ms() > outdated_ms).await;
+        wait_until("a segment", || has(".changes.gz") && io().clock.wall_ms() > outdated_ms).await;
         bucket.stalls_bases.store(false, Ordering::Relaxed);
-        wait("the upload", || has(".base.gz")).await;
+        wait_until("the upload", || has(".base.gz")).await;
     };
     let options = Options { lag: Duration::from_millis(1), ..Options::default() };
     bucket.back_up(&member, options, writes).await;
@@ -265,7 +256,7 @@ async fn changes_are_saved_while_a_base_snapshot_is_being_uploaded() {
     bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
     bucket.stalls_bases.store(true, Ordering::Relaxed);
     let writes = async {
-        wait("the next base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
+        wait_until("the next base", || bucket.has_stalled_a_base.load(Ordering::Relaxed)).await;
         member.put("a").await;
         member.put("b").await;
     };
@@ -299,8 +290,10 @@ async fn pruned_segments_without_changes_are_not_taken_for_lost_ones() {
 async fn the_newest_state_is_restored_after_several_runs_beside_an_idle_process() {
     let (bucket, member) = (Arc::new(Bucket::default()), Member::start(1).await);
     let beside = async {
-        wait("a segment", || lock(&bucket.objects.0).keys().any(|it| it.contains(".changes")))
-            .await;
+        wait_until("a segment", || {
+            lock(&bucket.objects.0).keys().any(|it| it.contains(".changes"))
+        })
+        .await;
         for _ in 0..6 {
             bucket.back_up(&member, Options { once: true, ..Options::default() }, pending()).await;
         }
@@ -483,7 +476,7 @@ async fn reading_a_backup_takes_fewer_round_trips_than_it_has_segments() {
         for _ in 0..30 {
             let before = segments();
             member.put("a").await;
-            wait("a segment", || segments() > before).await;
+            wait_until("a segment", || segments() > before).await;
         }
     };
     let options = Options { lag: Duration::from_millis(1), ..Options::default() };

@@ -1,7 +1,7 @@
 //! One client's work is bounded, and stays off the threads and locks that the others need.
 
-use super::lone_config;
 use super::runtime::{open_on_cores, started};
+use super::{lone_config, wait_until};
 use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::snapshot;
@@ -17,20 +17,11 @@ use quorate_kv::types::command::{
 };
 use quorate_kv::types::{ApiError, Command, GroupId, KeyRange};
 use std::sync::{Arc, Barrier, RwLock};
-use std::time::Duration;
 
 const TENANT: GroupId = GroupId(2);
 
 fn put(key: usize) -> PutRequest {
     PutRequest { key: format!("k{key}").into(), ..PutRequest::default() }
-}
-
-async fn wait_until(node: &NodeHandle, is_done: impl Fn() -> bool) {
-    let deadline = node.now() + Duration::from_secs(60);
-    while !is_done() {
-        assert!(node.now() < deadline, "the wait does not end");
-        node.sleep_until(node.now() + Duration::from_millis(5)).await;
-    }
 }
 
 /// Returns the handle of a named keyspace that has `keys` keys.
@@ -108,7 +99,7 @@ async fn cancelled_writes_keep_their_permits() {
         let cancelled = |key| node.propose(Command::Put(put(key))).now_or_never();
         assert_eq!((0..5_000).find_map(cancelled), Some(Err(ApiError::TooManyRequests)));
     }
-    wait_until(&node, || node.status().proposals_pending == 0).await;
+    wait_until("no pending proposal", || node.status().proposals_pending == 0).await;
     start::close(&running, &*io.clock).await;
 }
 
@@ -119,7 +110,7 @@ async fn other_keyspaces_write_while_a_watch_hub_is_locked() {
     let node = tenant(&running.handle, 1).await;
     // Raising the version is a cluster command, which waits for all keyspaces.
     let latest = quorate_engine::ClusterVersion::LATEST;
-    wait_until(&node, || node.cluster_state().version == latest).await;
+    wait_until("the latest cluster version", || node.cluster_state().version == latest).await;
     node.propose(Command::Put(put(0))).await.unwrap();
     let hub = lock(&node.slot.frontend.watches);
     node.propose_and_forget(None, Command::Put(put(1)));
@@ -138,7 +129,7 @@ async fn a_long_command_is_reported_and_a_snapshot_has_the_state_before_it() {
     let compare = vec![Compare { range: KeyRange::new("k", "l"), result, target }; 16_000];
     // The API would refuse this txn, which runs for minutes.
     node.propose_and_forget(None, Command::Txn(TxnRequest { compare, ..TxnRequest::default() }));
-    wait_until(root, || root.long_commands().contains_key(&TENANT)).await;
+    wait_until("a long command", || root.long_commands().contains_key(&TENANT)).await;
 
     let mut page = Page::new();
     crate::api::monitoring::metrics::keyspaces(&mut page, root);

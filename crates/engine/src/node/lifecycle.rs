@@ -295,3 +295,11 @@ async fn supervise(running: &Running<NodeFrontend>, signals: &Signals) -> Result
         }),
     }
 }
+
+#[cfg(test)]
+impl Handle {
+    /// Returns a handle to a member that has no thread, so that a test can act as its core.
+    pub fn without_thread(shared: Arc<Shared<NodeFrontend>>) -> Handle {
+        Handle::new(shared, &Config::new("test", "", "", [""]), Arc::default())
+    }
+}

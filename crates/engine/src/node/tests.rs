@@ -1,5 +1,7 @@
 //! Tests of the parts of a `Node` that need no running cluster.
 
+mod races;
+
 use super::frontend::NodeFrontend;
 use super::*;
 use crate::InMemory;

@@ -14,6 +14,7 @@ mod machine;
 mod neighbours;
 mod placement;
 mod quiescence;
+mod races;
 mod reconfiguration;
 mod restores;
 mod scenarios;

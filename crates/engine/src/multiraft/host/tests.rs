@@ -1,5 +1,7 @@
 //! A host with one follower, whose leader and WAL the tests stand in for.
 
+mod races;
+
 use super::batch::LAZY_TICKS;
 use super::*;
 use crate::codec::raft::encode_conf_change;

@@ -143,3 +143,16 @@ fn a_promotion_does_not_revive_a_lease_that_has_expired() {
     let leases = own.keyspace.view().leases().unwrap();
     assert_eq!(leases.iter().map(|it| it.id).collect::<Vec<_>>(), [LeaseId(1)]);
 }
+
+#[test]
+fn users_from_before_a_forwarded_change_do_not_count_as_current() {
+    let mut own = copy_of(&Fixture::new().keyspace);
+    own.ok(step(Step::Hold { switch: 1 }));
+
+    // The driver has read the users, and a client's change overtakes its step.
+    own.ok(step(Step::UsersChanged));
+    own.apply(&step(Step::Users { number: 0, version: 1, rows: Vec::new() }));
+
+    own.apply(&step(Step::Finish { switch: 1, revision: 1, lease_steps: 0, user_steps: 1 }));
+    assert!(own.keyspace.has_source(), "the keyspace has taken over without the change");
+}
