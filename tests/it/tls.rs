@@ -4,17 +4,30 @@
 mod forms;
 mod peer_names;
 
-use crate::certificates::{connect, get, put, request};
+use crate::certificates::{TlsStream, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
 use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
 use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
 use quorate_test_support::pki;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 fn flag(name: &str, path: &std::path::Path) -> [String; 2] {
     [format!("--{name}"), path.display().to_string()]
+}
+
+/// Returns the certificate that the files of `pair` hold now.
+fn certificate_of(pair: &Pair) -> CertificateDer<'static> {
+    CertificateDer::from_pem_file(&pair.certificate).expect("PEM")
+}
+
+/// Returns the certificate that the server presented in the stream's handshake.
+fn served_certificate(stream: &TlsStream) -> CertificateDer<'static> {
+    let chain = stream.conn.peer_certificates().expect("a certificate");
+    chain[0].clone().into_owned()
 }
 
 /// A member with three ports: a TLS client port, a TLS peer port, and a plaintext client port on
@@ -124,12 +137,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let it = secured("tls-renewed");
     let guest = it.authority.issue(&Subject::new("guest", 2));
     let connect = || connect(&it.clients, &it.authority.file, Some(&guest)).expect("TCP");
-    let leaf_certificate = |stream: &crate::certificates::TlsStream| {
-        let chain = stream.conn.peer_certificates().expect("a certificate");
-        // Return the whole certificate instead of parsing out its serial number. Callers only
-        // compare the results.
-        chain[0].to_vec()
-    };
+    let original = certificate_of(&it.server);
     let mut old = connect();
     assert_eq!(request(&mut old, "/version", false).expect("answered").0, 200);
 
@@ -138,13 +146,14 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     std::fs::write(&it.server.certificate, certificate).expect("written");
     let mut half = connect();
     assert_eq!(request(&mut half, "/version", false).expect("answered").0, 200);
-    assert_eq!(leaf_certificate(&half), leaf_certificate(&old));
+    assert_eq!(served_certificate(&half), original);
     it.member.wait_for_log(&["cannot load the changed certificate files", "does not match"]);
 
     std::fs::write(&it.server.key, key).expect("written");
     let mut new = connect();
     assert_eq!(request(&mut new, "/version", false).expect("answered").0, 200);
-    assert_ne!(leaf_certificate(&new), leaf_certificate(&old));
+    assert_ne!(served_certificate(&new), original);
+    assert_eq!(served_certificate(&new), certificate_of(&it.server));
     // Existing connections survive the change of certificate.
     assert_eq!(request(&mut old, "/version", false).expect("still there").0, 200);
 
@@ -211,9 +220,26 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     for member in &cluster.members {
         ok(member, &["--keyspace=single", "put", "k", "v"]);
     }
-    for (at, pair) in pairs.iter().enumerate() {
-        authority.renew(pair, &Subject::new(&format!("m{}", at + 1), 10 + at as u64));
+
+    // Each member serves its new certificate without a restart.
+    for (at, (member, pair)) in cluster.members.iter().zip(&pairs).enumerate() {
+        let served = || {
+            let peers = format!("127.0.0.1:{}", member.peer_port);
+            let mut stream = connect(&peers, &authority.file, Some(pair)).expect("TCP");
+            assert_eq!(request(&mut stream, "/version", true).expect("answered").0, 200);
+            served_certificate(&stream)
+        };
+        let old = certificate_of(pair);
+        assert_eq!(served(), old, "{}", member.name);
+
+        authority.renew(pair, &Subject::new(&member.name, 10 + at as u64));
+        let new = certificate_of(pair);
+        assert_ne!(new, old);
+        assert_eq!(served(), new, "{}", member.name);
+        write(member, "Yw==");
     }
+
+    // Restarts make the members connect to each other again, with the new certificates.
     for at in 0..3 {
         cluster.members[at].kill();
         cluster.members[(at + 1) % 3].wait_until_serving();
@@ -221,6 +247,7 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
         cluster.members[at].wait_until_serving();
         write(&cluster.members[at], "Yg==");
     }
+
     // A certificate with a member's name is refused if another CA issued it.
     let forged =
         CertificateAuthority::new(cluster.dir.path(), "forged").issue(&Subject::new("m1", 9));

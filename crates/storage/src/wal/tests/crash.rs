@@ -291,15 +291,22 @@ fn a_full_disk_stops_preparing_but_not_writing() {
 fn what_a_failed_sync_left_in_the_cache_is_not_relied_on() {
     let disk = MemDisk::new(1);
     let mut wal = create(&disk, tiny());
-    put(&mut wal, vec![append(1, vec![entry(1, 1, "kept")])]);
-    wal.write(&Batch { records: vec![append(1, vec![entry(1, 2, "in doubt")])] }).unwrap();
+    let entries = [entry(1, 1, "kept"), entry(1, 2, "in doubt")];
+    put(&mut wal, vec![append(1, vec![entries[0].clone()])]);
+
+    wal.write(&Batch { records: vec![append(1, vec![entries[1].clone()])] }).unwrap();
     disk.inject(Fault::next(FaultOp::Sync, FaultKind::Io));
     assert!(wal.sync().is_err());
     drop(wal);
-    // Restart only the process, which keeps the page cache.
+
+    // Restart only the process, which keeps the page cache. The entry in doubt may be found or
+    // not, but the synced one must be.
     disk.kill_process();
     let (wal, logs) = Wal::open(Arc::new(disk.clone()), dir(), tiny()).unwrap();
+    let found = &logs[&group(1)].tail;
+    assert!(*found == entries[..1] || *found == entries, "{found:?}");
     drop(wal);
+
     disk.crash_with(CrashPlan { mode: CrashMode::None, torn: false });
     let (_, after) = Wal::open(Arc::new(disk.clone()), dir(), tiny()).unwrap();
     assert_eq!(after, logs, "what was found once is found again");
