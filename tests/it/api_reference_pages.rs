@@ -1,7 +1,7 @@
 //! Generates the tables of docs/reference/metrics.md and docs/reference/keyspace-api.md, and checks
 //! that the pages are current. `UPDATE_DOCS=1` rewrites them.
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, is_quorate, repository};
+use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, repository};
 use crate::keyspaces::ok;
 use quorate::api::gateway::internals::PATHS;
 use quorate::api::rpc_table;
@@ -127,11 +127,9 @@ fn exported_metrics() -> BTreeMap<String, Metric> {
     }
 }
 
+#[requires(quorate)]
 #[test]
 fn the_metrics_reference_is_current() {
-    if !is_quorate() {
-        return;
-    }
     let mut metrics = exported_metrics();
     let mut page = String::new();
     for (heading, prefixes) in SECTIONS {
@@ -254,7 +252,7 @@ fn the_keyspace_api_reference_is_current() {
     assert_current("docs/reference/keyspace-api.md", &page);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_keyspace_api_example_works() {
     crate::pages::run_page("reference/keyspace-api.md", "127.3.140");

@@ -1,7 +1,7 @@
 //! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
 use crate::diagnostics::verdict::{IGNORED, Verdict, two_leaders};
-use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get};
 use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
@@ -155,12 +155,9 @@ impl Drop for Browser {
     }
 }
 
-#[requires(chromedriver, etcdctl)]
+#[requires(quorate, chromedriver, etcdctl)]
 #[test]
 fn a_cluster_in_a_browser() {
-    if !is_quorate() {
-        return;
-    }
     let browser = Browser::open();
     let mut cluster = Cluster::start("console", 3, &[]);
     let member = cluster.members[0].client();
@@ -237,12 +234,9 @@ fn a_cluster_in_a_browser() {
     browser.shows(&["permission denied"]);
 }
 
-#[requires(chromedriver)]
+#[requires(quorate, chromedriver)]
 #[test]
 fn unhealthy_keyspaces_are_named() {
-    if !is_quorate() {
-        return;
-    }
     let browser = Browser::open();
     let mut cluster = Cluster::start("console-health", 3, &[]);
     let [first, second, third] = &mut cluster.members[..] else { unreachable!("there are three") };
@@ -356,12 +350,9 @@ fn two_leaders_are_not_shown_as_healthy(browser: &Browser) {
     assert!(!browser.text().contains("Healthy"));
 }
 
-#[requires(chromedriver)]
+#[requires(quorate, chromedriver)]
 #[test]
 fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
-    if !is_quorate() {
-        return;
-    }
     let browser = Browser::open();
     let cluster = Cluster::start("console-selector", 2, &["--bcrypt-cost=4"]);
     let member = &cluster.members[0];
@@ -450,11 +441,9 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     assert!(browser.download_snapshot().contains("key-of-default"));
 }
 
+#[requires(quorate)]
 #[test]
 fn flags_turn_it_off() {
-    if !is_quorate() {
-        return;
-    }
     for flag in ["--enable-console=false", "--enable-grpc-gateway=false"] {
         let cluster = Cluster::start("console-off", 1, &[flag]);
         let web = HttpClient::new(&cluster.members[0].client());
@@ -462,12 +451,9 @@ fn flags_turn_it_off() {
     }
 }
 
-#[requires(chromedriver)]
+#[requires(quorate, chromedriver)]
 #[test]
 fn a_slow_cluster_is_not_taken_for_an_unreachable_one() {
-    if !is_quorate() {
-        return;
-    }
     let browser = Browser::open();
     let cluster = Cluster::start("console-slow", 3, &["--election-timeout=3000"]);
     browser.go(&format!("http://{}/console", cluster.members[0].client()));

@@ -3,7 +3,7 @@
 //! may be reused, and no watcher may miss an event.
 
 use crate::harness::{
-    Member, TempDir, channel, etcd_server, free_port, is_quorate, runtime, server_binary, tools,
+    Member, TempDir, channel, etcd_server, free_port, runtime, server_binary, tools,
 };
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
@@ -96,13 +96,10 @@ fn run(tool: &str, args: &[&str]) {
     assert!(output.status.success(), "{tool} {args:?}: {output:?}");
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn migrating_from_etcd_and_back_loses_nothing() {
     let etcd = etcd_server();
-    if !is_quorate() {
-        return;
-    }
     let dir = TempDir::new("switch");
     let at = |name: &str| dir.path().join(name).display().to_string();
     let ports = (free_port(), free_port());

@@ -1,9 +1,10 @@
 //! What clients see of a change of leader and of a planned stop. `benches/versus` has the durations.
 
-use crate::harness::{Cluster, Member, channel, is_quorate, quorate, runtime};
+use crate::harness::{Cluster, Member, channel, quorate, runtime};
 use crate::membership::leader;
 use futures_util::future::join_all;
 use quorate::api::proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use quorate_requires::requires;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tonic::Request;
@@ -47,11 +48,9 @@ fn under_load(address: &str, keyspace: &str, event: impl FnOnce()) {
     });
 }
 
+#[requires(quorate)]
 #[test]
 fn no_request_fails_when_the_leader_is_killed_or_stopped() {
-    if !is_quorate() {
-        return;
-    }
     // With this timeout, only an early election is in time.
     let mut cluster = Cluster::start("failover", 3, &["--election-timeout=20000"]);
     ctl(&cluster.members[0], "upgrade finalize");
@@ -67,11 +66,9 @@ fn no_request_fails_when_the_leader_is_killed_or_stopped() {
     }
 }
 
+#[requires(quorate)]
 #[test]
 fn no_relayed_request_fails_while_the_hosts_of_its_keyspace_restart() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::start("relayed", 4, &["--election-timeout=5000"]);
     let relay = &cluster.members[3];
     ctl(relay, "upgrade finalize");
@@ -86,7 +83,7 @@ fn no_relayed_request_fails_while_the_hosts_of_its_keyspace_restart() {
     });
 }
 
-#[quorate_requires::requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_tools_keep_waiting_for_a_lock_or_an_election_during_restarts() {
     let script = r#"

@@ -61,12 +61,15 @@ async fn refusals_are_counted() {
         refused(raw.unary(request, path, codec).await, Code::Unimplemented, text);
     }
 
-    if !is_quorate() {
-        // Skip the metric checks on etcd, whose metrics omit the requests that its gRPC library
-        // refused.
-        return;
+    // etcd's metrics omit the requests that its gRPC library refused.
+    if is_quorate() {
+        assert_puts_are_counted(&address);
     }
-    let (_, metrics) = http_get(&address, "/metrics").expect("the server answers");
+}
+
+/// Asserts that the metrics show one accepted and one refused put.
+fn assert_puts_are_counted(address: &str) {
+    let (_, metrics) = http_get(address, "/metrics").expect("the server answers");
     let put = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} ";
     for line in [
         format!("grpc_server_started_total{{{put}2"),

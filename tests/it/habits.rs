@@ -1,8 +1,9 @@
 //! What etcd gets from Go's libraries or from its order of start-up, and its users rely on.
 
-use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get, is_quorate, quorate};
+use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get, quorate};
 use crate::http_client::{HttpClient, Stream, b64};
 use crate::placement::health::create_on;
+use quorate_requires::requires;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -37,11 +38,9 @@ fn mock(serve: impl Fn(TcpStream) -> std::io::Result<()> + Send + 'static) -> St
     address
 }
 
+#[requires(quorate)]
 #[test]
 fn each_json_response_of_a_stream_is_one_chunk_also_through_another_member() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("whole-lines", 2, &[]);
     create_on(&cluster.members[0], "remote", "m2");
     let value = b64(&"v".repeat(500_000));
@@ -60,11 +59,9 @@ fn each_json_response_of_a_stream_is_one_chunk_also_through_another_member() {
     }
 }
 
+#[requires(quorate)]
 #[test]
 fn a_watch_that_requires_a_leader_waits_for_the_first_one_after_a_start() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::start("first-leader", 2, &[]);
     for is_graceful in [true, false] {
         let [first, second] = &mut cluster.members[..] else { unreachable!("there are two") };
@@ -87,22 +84,18 @@ fn a_watch_that_requires_a_leader_waits_for_the_first_one_after_a_start() {
     }
 }
 
+#[requires(quorate)]
 #[test]
 fn a_watch_that_reaches_its_deadline_counts_as_cancelled() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("watch-deadline", 1, &[]);
     let web = HttpClient::new(&cluster.endpoints()).with("Grpc-Timeout", "50m");
     assert!(web.post("/v3/watch", WATCH).1.contains("context deadline exceeded"));
     wait_for_counted_watch(&cluster.members[0], "grpc_server_handled_total{grpc_code=\"Canceled\"");
 }
 
+#[requires(quorate)]
 #[test]
 fn the_log_names_an_http_proxy_between_members() {
-    if !is_quorate() {
-        return;
-    }
     let clusters = ["HTTP/1.1 400 Bad Request\r\n\r\n", ""].map(|answer| {
         let proxy = mock(move |mut peer| {
             peer.write_all(answer.as_bytes())?;
@@ -140,11 +133,9 @@ fn forward_proxy(member: String) -> String {
     })
 }
 
+#[requires(quorate)]
 #[test]
 fn the_tools_and_a_migration_use_https_proxy() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("forward-proxy", 1, &[]);
     let proxy = forward_proxy(source.endpoints());
     let url = format!("http://me:p%40ss@{proxy}");
@@ -172,11 +163,9 @@ fn the_tools_and_a_migration_use_https_proxy() {
     assert!(!refused.stderr.contains("secret"));
 }
 
+#[requires(quorate)]
 #[test]
 fn unclean_paths_are_redirected_as_in_go() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("unclean-path", 1, &[]);
     let web = HttpClient::new(&cluster.endpoints());
     for (path, clean) in

@@ -179,12 +179,9 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     }
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_learner_is_promoted_automatically_after_a_restart_of_its_leader() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::start("auto-promote", 1, &[]);
     let (ctl, ports) = (cluster.members[0].ctl(), (free_port(), free_port()));
     ctl.ok(&["put", "key", "value"]);
@@ -413,11 +410,9 @@ fn too_few_started_members_and_the_last_one() {
     });
 }
 
+#[requires(quorate)]
 #[test]
 fn a_misconfigured_member_cannot_join() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("misfit", 1, &[]);
     let running = cluster.members[0].initial();
     let refused = |name: &str, initial: &str, parts: &[&str]| {
@@ -455,13 +450,11 @@ fn a_misconfigured_member_cannot_join() {
     refused("n6", &running, &["--initial-cluster has no member named \"n6\""]);
 }
 
+/// etcd would actually start to downgrade.
+#[requires(quorate)]
 #[test]
 fn a_downgrade_is_checked_kept_and_cancelled() {
     use pb::downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
-    if !is_quorate() {
-        // Skip this test on etcd, which would actually start to downgrade.
-        return;
-    }
     let mut cluster = Cluster::start("downgrade", 3, &[]);
     runtime().block_on(async {
         let clients = Client::of(&cluster);
@@ -526,12 +519,9 @@ fn a_downgrade_is_checked_kept_and_cancelled() {
     });
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_data_directory_goes_with_its_member_and_with_no_other() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::start("moved", 3, &[]);
     let ctl = cluster.members[0].ctl();
     started(&ctl, 3);

@@ -5,7 +5,7 @@ mod slow_source;
 mod two_writers;
 
 use crate::harness::{
-    Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, is_quorate, quorate,
+    Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, quorate,
 };
 use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
@@ -90,7 +90,7 @@ fn raise(member: &Member, alarm: &str) {
     assert!(post(member, "maintenance/alarm", &request).contains(alarm));
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn the_page_on_migration() {
     let etcd = etcd_server();
@@ -98,18 +98,15 @@ fn the_page_on_migration() {
     run_script("live-migration", &commands("migration.md"), "127.3.66", &[beside]);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_page_on_standbys() {
     run_page("recovery/standby.md", "127.3.67");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
-    if !is_quorate() {
-        return;
-    }
     let (mut source, target) = (etcd(&[]), Cluster::start("target", 1, &[]));
     let dir = source.dir.path().to_path_buf();
     let (ca, other) = ["ca", "other"].map(|name| CertificateAuthority::new(&dir, name)).into();
@@ -209,12 +206,9 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
     migrate("abort").fails("cannot be undone");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn limits_that_are_too_small_are_refused() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&["--max-txn-ops=200", "--max-request-bytes=2000000"]));
     let line = format!("migrate start --source-endpoints={}", source.endpoints());
     for _ in 0..10 {
@@ -236,12 +230,9 @@ fn limits_that_are_too_small_are_refused() {
     ok(&target.members[0], &format!("--keyspace=new {line}"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     let (mut source, mut target) = (started(etcd(&[])), Cluster::start("target", 1, &[]));
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     for line in ["put kept 1", "put gone 2", "put changed 3"] {
@@ -275,12 +266,9 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     assert!(ok(new, "put own write -w json").contains("\"revision\":1000000009"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_etcd_is_not_asked_for_a_hash_until_it_is_fenced() {
-    if !is_quorate() {
-        return;
-    }
     let (source, target) = (started(etcd(&[])), Cluster::start("target", 1, &[]));
     let (old, new) = (&source.members[0], &target.members[0]);
     let value = "dnZ2".repeat(300_000);
@@ -300,11 +288,9 @@ fn a_large_etcd_is_not_asked_for_a_hash_until_it_is_fenced() {
     assert_eq!(hashes(), "1");
 }
 
+#[requires(quorate)]
 #[test]
 fn a_source_that_has_lost_a_compaction_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     let [mut source, mut target] = ["source", "target"].map(|name| Cluster::start(name, 1, &[]));
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     for line in ["put a 1", "put b 1", "compaction 2"] {
@@ -322,11 +308,9 @@ fn a_source_that_has_lost_a_compaction_is_reported() {
     until(new, "migrate status", "diverged");
 }
 
+#[requires(quorate)]
 #[test]
 fn a_standby_switches_nothing_after_an_abort_or_while_a_keyspace_is_deleted() {
-    if !is_quorate() {
-        return;
-    }
     let [source, target] = ["source", "target"].map(|name| Cluster::start(name, 1, &[]));
     let (old, new) = (&source.members[0], &target.members[0]);
     for name in ["kept", "gone"] {

@@ -16,11 +16,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Starts a member as Debian's systemd unit would: with the unit's environment variables, and with
 /// the URL variables that its defaults file shows as comments. The test acts as systemd, and
 /// receives the member's notifications.
+#[requires(quorate)]
 #[test]
 fn the_debian_unit_starts_and_notifies_systemd() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::prepare("debian", 1, &[]);
     let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
     let socket = dir.join("notify");
@@ -150,7 +148,7 @@ struct Pki {
     peer: Pair,
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     let older = [
@@ -188,9 +186,6 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     let running = first.start(dir.path(), &pki, older, &cluster);
     probes(&running);
 
-    if !is_quorate() {
-        return;
-    }
     let ctl = Etcdctl { endpoints: format!("https://127.0.0.1:{}", first.client) };
     let (ca, cert, key) = (
         format!("--cacert={}", pki.authority.display()),
@@ -349,12 +344,9 @@ fn collector() -> (u16, std::sync::mpsc::Receiver<(String, Vec<u8>)>) {
     (port, receiver)
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn traces_of_requests_reach_a_collector() {
-    if !is_quorate() {
-        return;
-    }
     let (port, receiver) = collector();
     let address = format!("--distributed-tracing-address=127.0.0.1:{port}");
     let flags = [

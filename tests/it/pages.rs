@@ -1,7 +1,7 @@
 //! Tests the pages in docs/: their commands run as written, their links resolve, and their tables
 //! are complete.
 
-use crate::harness::{TempDir, is_quorate, tools};
+use crate::harness::{TempDir, tools};
 use quorate::api::errors;
 use quorate_requires::requires;
 use std::path::{Path, PathBuf};
@@ -26,11 +26,8 @@ pub fn run_page(page: &str, net: &str) {
 }
 
 /// Runs `commands` in bash and asserts that they succeed. `more` lists extra directories to put
-/// first on the `PATH`. The calling test needs `#[requires(etcdctl)]`.
+/// first on the `PATH`. The calling test needs `#[requires(quorate, etcdctl)]`.
 pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
-    if !is_quorate() {
-        return;
-    }
     let dir = TempDir::new(&page.replace('/', "-"));
     let first = more.iter().copied().chain([tools()]).map(|dir| dir.to_path_buf());
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -51,49 +48,49 @@ pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
     assert!(ended.success(), "{page}: {ended}\n{output_text}");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn members() {
     run_page("members.md", "127.3.8");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn sites() {
     run_page("sites.md", "127.3.81");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn placement() {
     run_page("placement.md", "127.3.31");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn keyspaces() {
     run_page("keyspaces.md", "127.3.11");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn users() {
     run_page("users.md", "127.3.9");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn disk_full() {
     run_page("disk-full.md", "127.3.10");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn upgrade() {
     run_page("upgrade.md", "127.3.32");
 }
 
-#[requires(etcdctl, openssl)]
+#[requires(quorate, etcdctl, openssl)]
 #[test]
 fn certificates() {
     run_script("tls.md", &commands("tls.md"), "127.3.12", &[]);

@@ -2,7 +2,7 @@
 //! single-member cluster, and must give the same output, errors and exit codes. Differences in
 //! etcdctl 3.6 are noted below.
 
-use crate::harness::{Cluster, CommandOutput, etcd_server, is_quorate, tools};
+use crate::harness::{Cluster, CommandOutput, etcd_server, tools};
 use quorate_requires::requires;
 use std::io::Write as _;
 use std::path::Path;
@@ -163,13 +163,10 @@ fn normalize(text: &str) -> Vec<String> {
     lines.flat_map(|line| line.split(drawn).filter(|part| !part.is_empty()).map(word)).collect()
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn output_matches_etcdctl() {
     let etcd = etcd_server();
-    if !is_quorate() {
-        return;
-    }
     let [stock, ours] = ["stock", "ours"].map(|name| Cluster::start(name, 1, &[]));
     let [etcdctl, quoratectl] = [etcd.with_file_name("etcdctl"), tools().join("quoratectl")];
     for line in COMMANDS.lines().filter(|line| !line.is_empty()) {
@@ -182,11 +179,9 @@ fn output_matches_etcdctl() {
 
 /// A watch continues on another member when its own member dies, without losing or repeating
 /// events.
+#[requires(quorate)]
 #[test]
 fn a_watch_goes_on_at_another_member() {
-    if !is_quorate() {
-        return;
-    }
     let mut cluster = Cluster::start("watch-on", 3, &[]);
     let out = cluster.dir.path().join("out");
     let file = std::fs::File::create(&out).expect("created");

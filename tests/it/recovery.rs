@@ -7,49 +7,49 @@ use crate::harness::etcd_server;
 use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn damage() {
     run_page("recovery/damage.md", "127.3.42");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn one_member() {
     run_page("recovery/one-member.md", "127.3.1");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn majority() {
     run_page("recovery/majority.md", "127.3.2");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn from_a_backup() {
     run_page("recovery/from-a-backup.md", "127.3.3");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn store_file() {
     run_page("recovery/store-file.md", "127.3.41");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn machine_images() {
     run_page("recovery/machine-images.md", "127.3.4");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn copies() {
     run_page("recovery/copies.md", "127.3.77");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn bad_deploy() {
     run_page("recovery/bad-deploy.md", "127.3.5");
@@ -57,7 +57,7 @@ fn bad_deploy() {
 
 /// A continuous backup includes leases and users, although watch events do not carry them. A
 /// restore refuses a backup that is ambiguous, incomplete or damaged.
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn continuous_backups_are_whole_or_refused() {
     let commands = r#"
@@ -112,7 +112,7 @@ fn continuous_backups_are_whole_or_refused() {
     run_script("whole", commands, "127.3.7", &[]);
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn moving_in_and_out() {
     let etcd = etcd_server();

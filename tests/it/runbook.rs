@@ -3,7 +3,7 @@
 //! that. The steps use both etcd's tools and Quorate's, on three members with separate IP
 //! addresses, once without TLS and once with it.
 
-use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, is_quorate, tools};
+use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, tools};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
 use std::path::{Path, PathBuf};
@@ -225,9 +225,6 @@ pub fn linked(name: &str) -> PathBuf {
 }
 
 fn follow_runbook(name: &str, with_certificates: bool) {
-    if !is_quorate() {
-        return;
-    }
     // Steps 1 to 3: create the cluster and inspect it.
     let mut hosts = Hosts::new(name, with_certificates);
     hosts.start();
@@ -342,13 +339,13 @@ fn follow_runbook(name: &str, with_certificates: bool) {
     assert_eq!(hosts.both(&["get", "foo"]), "foo\nwith all\n");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_runbook_works_without_tls() {
     follow_runbook("runbook", false);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_runbook_works_with_tls() {
     follow_runbook("runbook-tls", true);
@@ -356,11 +353,9 @@ fn the_runbook_works_with_tls() {
 
 /// A restore derives the cluster and member IDs from the peer URLs and the cluster token. Checks
 /// them against the IDs in the operator's runbook that this file follows.
+#[requires(quorate)]
 #[test]
 fn ids_follow_from_addresses_and_token() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("vectors", 1, &[]);
     let dir = cluster.dir.path();
     let file = dir.join("snapshot.db");

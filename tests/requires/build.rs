@@ -1,5 +1,5 @@
-//! Detects the external tools and privileges that tests require. Cargo reruns this script when a
-//! tool is installed or removed.
+//! Detects the external tools, the privileges and the server that tests require. Cargo reruns this
+//! script when a tool is installed or removed, or a variable that it reads changes.
 
 #![allow(
     clippy::disallowed_methods,
@@ -44,7 +44,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ("namespaces", has_namespaces(), "needs unshare, ip and user namespaces"),
         ("host_address", host_name_resolves(), "needs a host name with an IPv4 address"),
     ];
-    let rows = tools.into_iter().chain(machine);
+    // A test of what etcd lacks, or does differently, makes no sense against another server.
+    let is_quorate = variable("QUORATE_TEST_SERVER").is_none();
+    let server = [("quorate", is_quorate, "needs Quorate, and QUORATE_TEST_SERVER is set")];
+    let rows = tools.into_iter().chain(machine).chain(server);
     let rows: Vec<_> = rows.map(|(name, is_met, why)| (name, (!is_met).then_some(why))).collect();
     Ok(std::fs::write(out.join("found.rs"), format!("&{rows:?}"))?)
 }

@@ -83,7 +83,8 @@ pub fn tools() -> &'static Path {
     })
 }
 
-/// Returns whether the tests run against Quorate, rather than against `QUORATE_TEST_SERVER`.
+/// Returns whether the tests run against Quorate, rather than against `QUORATE_TEST_SERVER`. This is
+/// for single steps that differ. To skip a whole test, use `#[requires(quorate)]`.
 pub fn is_quorate() -> bool {
     std::env::var_os("QUORATE_TEST_SERVER").is_none()
 }

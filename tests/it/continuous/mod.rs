@@ -49,7 +49,7 @@ fn script(name: &str, net: &str, commands: &str) {
     run_script(name, &format!("{SHELL}{commands}"), net, &[]);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn all_keyspaces_are_restored_as_of_one_time() {
     let commands = r#"
@@ -94,7 +94,7 @@ fn all_keyspaces_are_restored_as_of_one_time() {
     script("continuous-keyspaces", "127.3.60", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
     let commands = r#"
@@ -121,7 +121,7 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
     run_script("continuous-placed", &format!("{cluster}{SHELL}{commands}"), "127.3.61", &[]);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn new_bases_and_compactions_under_writes_leave_no_hole() {
     let commands = r#"
@@ -146,6 +146,7 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
     script("continuous-bases", "127.3.62", commands);
 }
 
+#[requires(quorate)]
 #[test]
 fn a_location_may_hold_foreign_entries_but_no_unreadable_history() {
     let commands = r#"
@@ -187,7 +188,7 @@ const HISTORIES: &str = r#"
     up third; test "$(keys)" = "v w x y z"; down
 "#;
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_recreated_or_rolled_back_cluster_begins_a_new_history() {
     let commands = r#"
@@ -200,7 +201,7 @@ fn a_recreated_or_rolled_back_cluster_begins_a_new_history() {
     script("continuous-histories", "127.3.63", &format!("{HISTORIES}{commands}"));
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn histories_of_etcd_are_told_apart() {
     let etcd = etcd_server();
@@ -208,7 +209,7 @@ fn histories_of_etcd_are_told_apart() {
     script("continuous-etcd-histories", "127.3.64", &commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_running_backup_notices_that_the_cluster_was_replaced() {
     let commands = r#"
@@ -223,7 +224,7 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
     script("continuous-replaced", "127.3.65", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn an_expired_history_is_kept_for_a_keyspace_that_the_current_one_lacks() {
     let fixture = repository().join("tests/it/continuous/format1");
@@ -241,7 +242,7 @@ fn an_expired_history_is_kept_for_a_keyspace_that_the_current_one_lacks() {
     script("continuous-kept-history", "127.3.163", &commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn only_covered_times_are_restored() {
     let commands = r#"
@@ -262,7 +263,7 @@ fn only_covered_times_are_restored() {
     script("continuous-times", "127.3.66", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn expired_tokens_and_restarts_resume_the_stream() {
     let commands = r#"
@@ -280,7 +281,7 @@ fn expired_tokens_and_restarts_resume_the_stream() {
     script("continuous-resume", "127.3.67", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn verify_finds_any_damaged_or_missing_object() {
     let commands = r#"
@@ -303,7 +304,7 @@ fn verify_finds_any_damaged_or_missing_object() {
     script("continuous-verify", "127.3.68", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn one_keyspace_is_restored_into_a_running_cluster() {
     let commands = r#"
@@ -332,7 +333,7 @@ fn one_keyspace_is_restored_into_a_running_cluster() {
 /// - a snapshot with `a`=1 in the default keyspace and `who`=first in the keyspace `team`;
 /// - at 10:10:05, the puts `a`=2, `leased`=x and `who`=second;
 /// - at 10:10:07, the put `b`=1 and the deletion of `a`.
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn format_1_is_restored_and_added_to() {
     let fixture = repository().join("tests/it/continuous/format1");
@@ -357,7 +358,7 @@ fn format_1_is_restored_and_added_to() {
     );
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn etcd_is_followed_without_writing_to_its_log() {
     let etcd = etcd_server();
@@ -375,7 +376,7 @@ fn etcd_is_followed_without_writing_to_its_log() {
 
 /// A continuous backup must catch up on a large backlog of changes. The backlog exceeds both the
 /// backup's buffer and, on each watch stream, HTTP/2's default flow-control window.
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn a_large_backlog_in_several_keyspaces_is_caught_up() {
     let commands = r#"
@@ -388,7 +389,7 @@ fn a_large_backlog_in_several_keyspaces_is_caught_up() {
     script("continuous-backlog", "127.3.74", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn many_idle_keyspaces_are_followed() {
     let commands = r#"
@@ -402,7 +403,7 @@ fn many_idle_keyspaces_are_followed() {
     script("continuous-many", "127.3.73", commands);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn endpoints_come_from_discovery_srv() {
     // Use an invalid domain name, so that the command fails without sending a DNS query.

@@ -49,12 +49,9 @@ fn get(member: &Member, token: &str, key: &'static str) -> String {
     got.map_or_else(|status| status.message().replace("etcdserver: ", ""), |_| "ok".into())
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_deletion_comes_in_one_response() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -67,12 +64,9 @@ fn a_large_deletion_comes_in_one_response() {
     assert_eq!(sent() - before, 1.0);
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn forwarded_responses_share_one_budget() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -94,12 +88,9 @@ fn forwarded_responses_share_one_budget() {
     assert!(ok(old, "get z -w json").contains("\"version\":5"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn leases_are_renewed_through_a_grpc_proxy() {
-    if !is_quorate() {
-        return;
-    }
     let (source, mut proxies) = (started(etcd(&[])), etcd(&[]));
     let (old, proxy) = (&source.members[0], &mut proxies.members[0]);
     let (to, own, dir) = (old.client(), proxy.client(), proxy.data_dir.display());
@@ -117,12 +108,9 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     }
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn clients_are_seen_through_a_separate_http_port() {
-    if !is_quorate() {
-        return;
-    }
     let url = format!("http://127.0.0.1:{}", free_port());
     let mut source = etcd(&[&format!("--listen-client-http-urls={url}")]);
     let old = &mut source.members[0];
@@ -135,12 +123,9 @@ fn clients_are_seen_through_a_separate_http_port() {
     ok(new, "migrate switch");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let old = &source.members[0];
     runtime().block_on(async {
@@ -166,12 +151,9 @@ fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
     assert!(ok(new, "lease keep-alive --once 1").contains("TTL(3600)"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn enabling_auth_neither_locks_the_keyspace_out_nor_leaves_it_open() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&["--bcrypt-cost=4"]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -193,12 +175,9 @@ fn enabling_auth_neither_locks_the_keyspace_out_nor_leaves_it_open() {
     }
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn one_token_works_on_both_sides() {
-    if !is_quorate() {
-        return;
-    }
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -229,12 +208,9 @@ fn one_token_works_on_both_sides() {
     assert_eq!(get(new, &admin, "other"), "invalid auth token");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_jwt_of_the_source_works_without_its_key() {
-    if !is_quorate() {
-        return;
-    }
     let dir = crate::harness::TempDir::new("jwt");
     let key = dir.path().join("key");
     std::fs::write(&key, "a secret of some length").unwrap();
@@ -254,12 +230,9 @@ fn a_jwt_of_the_source_works_without_its_key() {
     assert_eq!(get(old, &log_in(new, "ann"), "ann"), "ok");
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn a_revoked_permission_needs_no_snapshot() {
-    if !is_quorate() {
-        return;
-    }
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -272,12 +245,9 @@ fn a_revoked_permission_needs_no_snapshot() {
     assert_eq!(calls(old, "Snapshot"), 1.0);
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn the_sources_trouble_and_refusals_reach_the_client() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &target.members[0]);
@@ -308,11 +278,9 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     assert_eq!([code("/readyz/linearizable_read"), code("/livez")], [503, 200]);
 }
 
+#[requires(quorate)]
 #[test]
 fn a_standby_forwards_tenants_that_have_users_or_are_suspended() {
-    if !is_quorate() {
-        return;
-    }
     let flags = ["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"];
     let target = Cluster::start("target", 1, &flags);
     let (source, tenant_port) = Cluster::with_keyspace("source", &["--bcrypt-cost=4"]);
@@ -353,12 +321,9 @@ fn a_standby_forwards_tenants_that_have_users_or_are_suspended() {
 }
 
 /// Only an etcd before 3.4.34 or 3.5.16 drops that deletion from a watch.
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_deletion_at_the_compact_revision_arrives() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let mut target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
@@ -377,12 +342,9 @@ fn a_deletion_at_the_compact_revision_arrives() {
     assert_eq!(ok(new, "get old"), "");
 }
 
-#[requires(etcd, mount)]
+#[requires(quorate, etcd, mount)]
 #[test]
 fn the_check_of_the_disk_counts_etcds_free_pages() {
-    if !is_quorate() {
-        return;
-    }
     let (source, mut target) = (started(etcd(&[])), Cluster::prepare("target", 1, &[]));
     let old = &source.members[0];
     fill(old, 60, 3, 1_000_000);
@@ -401,12 +363,9 @@ fn the_check_of_the_disk_counts_etcds_free_pages() {
         .fails("Defragmenting etcd shrinks its snapshot");
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn a_killed_lease_holder_is_no_client() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let old = &source.members[0];
     post(old, "lease/grant", r#"{"ID":7,"TTL":600}"#);
@@ -417,12 +376,9 @@ fn a_killed_lease_holder_is_no_client() {
     ok(&follower(old, "").members[0], "migrate switch");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_source_is_compared_without_a_hash() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let old = &mut source.members[0];
     ok(old, "put early original-value");
@@ -445,12 +401,9 @@ fn a_large_source_is_compared_without_a_hash() {
     until(new, "migrate status", "diverged");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let (dir, old) = (source.dir.path().join("backup"), &mut source.members[0]);
     let line = format!("utl backup run {} --once --endpoints={}", dir.display(), old.client());
@@ -479,12 +432,9 @@ fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
     assert!(back_up().contains("its Raft index is"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn maintenance_calls_show_the_alarms_of_the_source() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let old = &mut source.members[0];

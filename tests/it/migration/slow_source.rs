@@ -66,11 +66,9 @@ fn forwarding_to(endpoints: &str) -> Cluster {
     target
 }
 
+#[requires(quorate)]
 #[test]
 fn reads_and_renewals_wait_for_a_slow_source() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     post(&source.members[0], "lease/grant", r#"{"ID":7,"TTL":200}"#);
     let relay = Relay::to(source.endpoints());
@@ -82,11 +80,9 @@ fn reads_and_renewals_wait_for_a_slow_source() {
     assert!(ok(new, "--command-timeout=60s lease keep-alive --once 7").contains("TTL(200)"));
 }
 
+#[requires(quorate)]
 #[test]
 fn a_read_leaves_an_endpoint_that_has_stalled() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     let relay = Relay::to(source.endpoints());
     let target = forwarding_to(&format!("{},{}", relay.address, source.endpoints()));
@@ -95,12 +91,9 @@ fn a_read_leaves_an_endpoint_that_has_stalled() {
     assert!(ok(&target.members[0], "--command-timeout=14s get a").contains("value"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_switch_from_a_slow_source_finishes() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let relay = Relay::to(source.endpoints());
     let target = forwarding_to(&relay.address);
@@ -109,11 +102,9 @@ fn a_switch_from_a_slow_source_finishes() {
     assert!(ok(&target.members[0], "migrate switch --ignore-other-clients").contains("primary"));
 }
 
+#[requires(quorate)]
 #[test]
 fn a_backup_that_cannot_be_confirmed_ends_and_says_why() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     let relay = Relay::to(source.endpoints());
     relay.delay_ms.store(1_050, Relaxed);

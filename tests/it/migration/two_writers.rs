@@ -6,11 +6,9 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
+#[requires(quorate)]
 #[test]
 fn of_two_standbys_at_most_one_takes_over() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     let old = &source.members[0];
     let standbys = [(), ()].map(|()| follower(old, ""));
@@ -31,12 +29,9 @@ fn of_two_standbys_at_most_one_takes_over() {
     ctl(&standbys[usize::from(!won[1])].members[0], "migrate forward").fails("another follower");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn only_a_source_that_does_not_answer_is_lost() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&mut source.members[0], &target.members[0]);
@@ -56,12 +51,9 @@ fn only_a_source_that_does_not_answer_is_lost() {
     until(old, "--user=root:p alarm list", "CORRUPT");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_lifted_fence_is_restored_and_a_write_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let mut target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
@@ -86,12 +78,9 @@ fn a_lifted_fence_is_restored_and_a_write_is_reported() {
     assert!(!http_get(&new.client(), "/metrics").unwrap().1.contains("migration_source{"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_source_that_returns_is_fenced_unless_it_is_a_new_cluster() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     for _ in 0..20 {
         ok(&source.members[0], "alarm list");
@@ -110,12 +99,9 @@ fn a_source_that_returns_is_fenced_unless_it_is_a_new_cluster() {
     ok(old, "put own write");
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn a_lease_holder_that_stays_behind_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     for source in [started(etcd(&[])), Cluster::start("source", 1, &[])] {
         let target = follower(&source.members[0], "");
         let (old, new) = (&source.members[0], &target.members[0]);
@@ -131,12 +117,9 @@ fn a_lease_holder_that_stays_behind_is_reported() {
     }
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn keys_of_the_v2_api_are_not_left_behind_unreported() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&["--enable-v2"]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -146,12 +129,9 @@ fn keys_of_the_v2_api_are_not_left_behind_unreported() {
     assert!(ok(new, "migrate switch --ignore-other-clients").contains("v2"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_repeated_switch_reports_the_comparison_without_credentials() {
-    if !is_quorate() {
-        return;
-    }
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -164,12 +144,9 @@ fn a_repeated_switch_reports_the_comparison_without_credentials() {
     until(new, "--user=root:p migrate status", "lacks its writes");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_restored_source_that_compacts_the_evidence_is_not_adopted() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     for _ in 0..30 {
         ok(&source.members[0], "alarm list");
@@ -211,11 +188,9 @@ fn proxy(member: String, status: Arc<Mutex<u16>>) -> String {
     address
 }
 
+#[requires(quorate)]
 #[test]
 fn a_failing_proxy_says_nothing_about_the_source() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     let status = Arc::new(Mutex::new(200));
     let working = proxy(source.endpoints(), status.clone());
@@ -247,11 +222,9 @@ fn a_failing_proxy_says_nothing_about_the_source() {
     ctl(new, "migrate finish").fails("cannot tell whether the source is running");
 }
 
+#[requires(quorate)]
 #[test]
 fn a_paused_source_is_not_lost() {
-    if !is_quorate() {
-        return;
-    }
     let source = Cluster::start("source", 1, &[]);
     let target = follower(&source.members[0], "");
 
@@ -261,12 +234,9 @@ fn a_paused_source_is_not_lost() {
         .fails("it accepts connections");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn no_member_of_a_second_follower_forwards_to_a_disarmed_source() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let old = &source.members[0];
     post(old, "lease/grant", r#"{"ID":7,"TTL":600}"#);
@@ -297,11 +267,9 @@ fn no_member_of_a_second_follower_forwards_to_a_disarmed_source() {
     second.members.iter().for_each(|member| until(member, "put a 1", "OK"));
 }
 
+#[requires(quorate)]
 #[test]
 fn a_rare_client_stays_reported_until_the_source_stops() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = Cluster::start("source", 1, &[]);
     let target = follower(&source.members[0], "");
     let old = &mut source.members[0];
