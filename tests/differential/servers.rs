@@ -4,9 +4,10 @@
 use crate::call::{Answer, Call, Reply, send};
 use crate::harness::{Cluster, channel};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_test_support::wait::Wait;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
@@ -46,19 +47,19 @@ pub struct Server {
 impl Server {
     async fn new(name: &'static str, address: &str) -> Server {
         let channel = channel(address);
-        let begun = Instant::now();
         // A member may serve requests before it has published its client URLs, so poll for them.
-        let (header, member) = loop {
-            let list = Call::MemberList(pb::MemberListRequest::default());
-            let list = send(&channel, &list, MetadataMap::new()).await;
-            let Answer::Reply(Reply::MemberList(list)) = list else { panic!("{name}: {list:?}") };
-            let member = list.members.into_iter().next().expect("a member");
-            if !member.client_ur_ls.is_empty() {
-                break (list.header.expect("a header"), member);
-            }
-            assert!(begun.elapsed() < START_MAX, "{name} does not publish itself");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        };
+        let (header, member) = Wait::within(START_MAX)
+            .until_async(&format!("{name} publishes itself"), async || {
+                let list = Call::MemberList(pb::MemberListRequest::default());
+                let list = send(&channel, &list, MetadataMap::new()).await;
+                let Answer::Reply(Reply::MemberList(list)) = list else {
+                    panic!("{name}: {list:?}")
+                };
+                let member = list.members.into_iter().next().expect("a member");
+                let is_published = !member.client_ur_ls.is_empty();
+                is_published.then(|| (list.header.expect("a header"), member))
+            })
+            .await;
         let mut urls = member.peer_ur_ls;
         urls.extend(member.client_ur_ls);
         let (cluster_id, member_id) = (header.cluster_id, header.member_id);

@@ -4,13 +4,15 @@
 //! so clients still reach a member that has lost its peers.
 
 use crate::grpc::{Connection, Outcome, write_certificate};
+use crate::harness::{Member, quorate};
 use crate::{Bug, violation};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_dst::kit::raft::Violation;
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_test_support::process::Signal;
+use quorate_test_support::wait::Wait;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 pub const MEMBERS: usize = 3;
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,34 +89,53 @@ pub async fn open(url: &str) -> Outcome<Connection> {
     within_timeout(Connection::open(url)).await
 }
 
+/// Configures a member that runs in its own network namespace, on the disk at `DIR/mN`.
+fn configure(dir: &Path, number: usize, flags: &[&str]) -> Member {
+    let peer_url = |number| format!("https://{}:2380", host(number));
+    let initial: Vec<_> = (0..MEMBERS).map(|m| format!("m{m}={}", peer_url(m))).collect();
+    let name = format!("m{number}");
+    let mut member = Member::new(dir, &name, (2379, 2380), &initial.join(","), "new", flags);
+
+    member.binary = std::env::var_os("QUORATE").map_or_else(|| quorate().into(), PathBuf::from);
+    member.wrapper = vec!["nsenter".into(), format!("--net=/run/netns/{name}")];
+
+    member.data_dir = dir.join(&name).join("data");
+    member.set_flag("--data-dir", &member.data_dir.display().to_string());
+    member.set_flag("--listen-client-urls", &urls()[number]);
+    member.set_flag("--advertise-client-urls", &urls()[number]);
+    member.set_peer_url(&peer_url(number));
+    member
+}
+
 pub struct Cluster {
     dir: PathBuf,
-    flags: Vec<String>,
-    processes: [Option<Child>; MEMBERS],
+    members: Vec<Member>,
 }
 
 impl Cluster {
     pub fn start(dir: &Path, bug: Option<Bug>) -> Cluster {
         std::fs::create_dir_all(dir).expect("a new directory");
         let (certificate, key) = write_certificate(dir);
-        let peers: Vec<_> =
-            (0..MEMBERS).map(|m| format!("m{m}=https://{}:2380", host(m))).collect();
+        let certificate = format!("--cert-file={}", certificate.display());
+        let key = format!("--key-file={}", key.display());
+
         let mut flags = vec![
-            format!("--initial-cluster={}", peers.join(",")),
-            format!("--cert-file={}", certificate.display()),
-            format!("--key-file={}", key.display()),
-        ];
-        // With so short a log, a member that falls behind needs a Raft snapshot.
-        let short_log = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
-        let others = [
-            "--apply-threads=4",
+            certificate.as_str(),
+            key.as_str(),
             "--peer-auto-tls",
+            "--apply-threads=4",
             "--heartbeat-interval=50",
             "--election-timeout=500",
+            // With so short a log, a member that falls behind needs a Raft snapshot.
+            "--snapshot-count=100",
+            "--snapshot-catchup-entries=50",
         ];
-        flags.extend(short_log.into_iter().chain(others).map(String::from));
-        flags.extend((bug == Some(Bug::SkippedFsync)).then(|| "--unsafe-no-fsync".to_string()));
-        let mut cluster = Cluster { dir: dir.into(), flags, processes: Default::default() };
+        if bug == Some(Bug::SkippedFsync) {
+            flags.push("--unsafe-no-fsync");
+        }
+
+        let members = (0..MEMBERS).map(|number| configure(dir, number, &flags)).collect();
+        let mut cluster = Cluster { dir: dir.into(), members };
         for member in 0..MEMBERS {
             let disk = cluster.disk(member);
             shell(&format!(
@@ -135,24 +156,6 @@ impl Cluster {
         (0..MEMBERS).for_each(|member| shell(&format!("sync -f '{}'", self.disk(member))));
     }
 
-    fn spawn(&self, member: usize) -> Child {
-        let (host, disk) = (host(member), self.disk(member));
-        let log = std::fs::File::options().create(true).append(true).open(format!("{disk}.log"));
-        let server = std::env::var_os("QUORATE").unwrap_or(env!("CARGO_BIN_EXE_quorate").into());
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/m{member}")).arg(server);
-        command.args([format!("--name=m{member}"), format!("--data-dir={disk}/data")]);
-        for (flag, port) in [
-            ("listen-client-urls", 2379),
-            ("advertise-client-urls", 2379),
-            ("listen-peer-urls", 2380),
-            ("initial-advertise-peer-urls", 2380),
-        ] {
-            command.arg(format!("--{flag}=https://{host}:{port}"));
-        }
-        command.args(&self.flags).stderr(log.expect("a log file")).spawn().expect("nsenter runs")
-    }
-
     pub fn inject(&mut self, fault: Fault, member: usize) {
         let drop_if =
             |condition: String| shell(&format!("nft add rule ip faults peers {condition} drop"));
@@ -167,8 +170,8 @@ impl Cluster {
                 drop_if(format!("ip saddr {next} ip daddr {own}"));
             }
             Fault::LosePackets => drop_if("numgen random mod 5 == 0".to_string()),
-            Fault::Pause => self.signal(member, Signal::STOP),
-            Fault::Kill => self.kill(member),
+            Fault::Pause => self.members[member].signal(Signal::STOP),
+            Fault::Kill => self.members[member].kill(),
             Fault::PowerFailure => self.cut_power(member..member + 1),
             Fault::PowerFailureOfAll => self.cut_power(0..MEMBERS),
         }
@@ -176,65 +179,44 @@ impl Cluster {
 
     fn cut_power(&mut self, members: std::ops::Range<usize>) {
         // Stop the processes first, so that none of them sees its disk fail.
-        members.clone().for_each(|member| self.signal(member, Signal::STOP));
+        members.clone().for_each(|member| self.members[member].signal(Signal::STOP));
         for member in members {
             // This shuts the file system down without writing its journal or any cached data.
             let disk = self.disk(member);
             shell(&format!("xfs_io -x -c shutdown '{disk}'"));
-            self.kill(member);
+            self.members[member].kill();
             shell(&format!("umount '{disk}'; mount -o loop '{disk}.img' '{disk}'"));
-        }
-    }
-
-    fn signal(&self, member: usize, signal: Signal) {
-        if let Some(child) = &self.processes[member] {
-            kill_process(Pid::from_child(child), signal).expect("our own child");
-        }
-    }
-
-    fn kill(&mut self, member: usize) {
-        if let Some(mut child) = self.processes[member].take() {
-            child.kill().and_then(|()| child.wait()).expect("our own child");
         }
     }
 
     /// Ends every fault, and starts the members that were killed.
     pub fn heal(&mut self) {
         shell("nft flush chain ip faults peers");
-        for member in 0..MEMBERS {
-            match self.processes[member] {
-                Some(_) => self.signal(member, Signal::CONT),
-                None => self.processes[member] = Some(self.spawn(member)),
+        for member in &mut self.members {
+            if member.is_running() {
+                member.signal(Signal::CONT);
+            } else {
+                member.start();
             }
         }
     }
 
     /// Waits until every member serves linearizable reads, and returns the leader.
     pub async fn wait_until_healthy(&mut self) -> Result<usize, Violation> {
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        loop {
-            for (member, child) in self.processes.iter_mut().flatten().enumerate() {
-                if let Some(status) = child.try_wait().expect("our own child") {
-                    return Err(violation("recovery", format!("m{member} stopped: {status}")));
+        let check = async || {
+            // A member that has stopped ends the wait at once.
+            for member in self.members.iter_mut().filter(|member| member.is_running()) {
+                if let Some(status) = member.exits_within(Duration::ZERO) {
+                    let stopped = format!("{} stopped: {status}", member.name);
+                    return Ok(Err(violation("recovery", stopped)));
                 }
             }
-            match leader(&urls()).await {
-                Ok(leader) => return Ok(leader),
-                Err(error) if Instant::now() > deadline => {
-                    return Err(violation(
-                        "recovery",
-                        format!("the cluster is unhealthy: {error}"),
-                    ));
-                }
-                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    }
-}
+            leader(&urls()).await.map(Ok)
+        };
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        (0..MEMBERS).for_each(|member| self.kill(member));
+        let outcome = Wait::within(RECOVERY_TIMEOUT).try_until_async(check).await;
+        outcome
+            .map_err(|error| violation("recovery", format!("the cluster is unhealthy: {error}")))?
     }
 }
 

@@ -10,8 +10,8 @@ use quorate::api::proto::etcdserverpb as etcd;
 use quorate::api::proto::quorate::{self as pb, MigrationPhase, MigrationStatus};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_raft::types::prng::Prng;
+use quorate_test_support::wait::Wait;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// The number and size of the values that make the first copy last long enough to be interrupted.
@@ -22,16 +22,8 @@ const FLAGS: &[&str] = &["--heartbeat-interval=50", "--election-timeout=500"];
 struct Sides([Cluster; 2]);
 
 async fn retry<T>(what: &str, attempt: impl AsyncFn() -> Outcome<T>) -> Result<T, Violation> {
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    loop {
-        match attempt().await {
-            Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => {
-                return Err(violation("recovery", format!("{what}: {error}")));
-            }
-            Err(_) => sleep(Duration::from_millis(1)).await,
-        }
-    }
+    let outcome = Wait::within(RECOVERY_TIMEOUT).every_ms(1).try_until_async(attempt).await;
+    outcome.map_err(|error| violation("recovery", format!("{what}: {error}")))
 }
 
 async fn step(url: &str, name: &str, request: &impl prost::Message) -> Outcome<MigrationStatus> {

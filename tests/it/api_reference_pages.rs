@@ -1,15 +1,15 @@
 //! Generates the tables of docs/reference/metrics.md and docs/reference/keyspace-api.md, and checks
 //! that the pages are current. `UPDATE_DOCS=1` rewrites them.
 
-use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, repository};
+use crate::harness::{Cluster, http_get, repository};
 use crate::keyspaces::ok;
 use quorate::api::gateway::internals::PATHS;
 use quorate::api::rpc_table;
 use quorate::api::rpc_table::{Access, RPCS};
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 /// The text before this line is written by hand, and the text after it is generated.
 const MARKER: &str = "<!-- The rest is generated: UPDATE_DOCS=1 cargo test --features sim --test it reference_pages -->\n";
@@ -115,16 +115,14 @@ fn exported_metrics() -> BTreeMap<String, Metric> {
     let of_backup = std::fs::read_to_string(cluster.dir.path().join("backup.prom")).expect("read");
 
     // Per-peer series appear with the first round trip between the members.
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
+    wait::until("every metric has a series", || {
         let of_member = http_get(&member.client(), "/metrics").expect("a response").1;
         let metrics = parse_metrics(&(of_member + &of_backup));
-        let Some((name, _)) = metrics.iter().find(|(_, it)| it.labels.is_none()) else {
-            return metrics;
-        };
-        assert!(Instant::now() < deadline, "{name} has no series: add it to LABELS_WHEN_UNHEALTHY");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        match metrics.iter().find(|(_, it)| it.labels.is_none()) {
+            Some((name, _)) => Err(format!("{name} has none: add it to LABELS_WHEN_UNHEALTHY")),
+            None => Ok(metrics),
+        }
+    })
 }
 
 #[requires(quorate)]

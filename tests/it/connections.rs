@@ -5,8 +5,9 @@ mod networks;
 
 use crate::harness::{Cluster, free_port, http_get};
 use crate::http_client::{HttpClient, b64};
+use quorate_test_support::wait::Wait;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Raises the test process's open-file limit, because it holds the client end of every connection.
 fn raise_own_limit() {
@@ -105,21 +106,17 @@ fn idle_connections_use_tcp_keepalive() {
         // ambiguous, because a recent connection to another server may have used it too.
         let ends = [port, own.local_addr().expect("connected").port()]
             .map(|port| format!("0100007F:{port:04X}"));
-        let begun = Instant::now();
         // A row is `local remote state queues timer:when ...`. Timer 2 is the keepalive, and `when`
         // is in hundredths of a second.
-        let timer = loop {
+        let timer = Wait::seconds(10).until("the keepalive timer runs", || {
             let table = std::fs::read_to_string("/proc/net/tcp").expect("Linux");
-            let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-            let row = rows.into_iter().find(|row| row.get(1..3).is_some_and(|row| row == ends));
-            match row
-                .and_then(|row| row[5].split_once(':').map(|(t, w)| (t.to_string(), w.to_string())))
-            {
-                Some((kind, when)) if kind == "02" => break u32::from_str_radix(&when, 16),
-                other => assert!(begun.elapsed() < Duration::from_secs(10), "{other:?}\n{table}"),
+            let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let row = rows.find(|row| row.get(1..3).is_some_and(|row| row == ends));
+            match row.and_then(|row| row[5].split_once(':')) {
+                Some(("02", when)) => Ok(u32::from_str_radix(when, 16)),
+                other => Err(format!("{other:?}\n{table}")),
             }
-            std::thread::sleep(Duration::from_millis(10));
-        };
+        });
         assert!(timer.expect("hexadecimal") <= 2_000);
     }
 }

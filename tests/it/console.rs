@@ -8,18 +8,11 @@ use crate::placement::health::create_on;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !done() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{what}: not within {WAIT_TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
+use std::time::Instant;
 
 /// A headless Chromium, controlled through chromedriver's WebDriver API.
 struct Browser {
@@ -36,7 +29,7 @@ impl Browser {
         let driver = driver.spawn().expect("chromedriver starts (Debian package chromium-driver)");
         let web = HttpClient::new(&format!("127.0.0.1:{port}"));
         let mut browser = Browser { driver, web, session: String::new() };
-        until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
+        wait::until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
         let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,900"];
         let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
         let answer = browser.request("", &options);
@@ -63,28 +56,23 @@ impl Browser {
     }
     /// Waits until the page's text contains all of `texts`.
     fn shows(&self, texts: &[&str]) {
-        let begun = Instant::now();
-        loop {
+        wait::until(&format!("the page shows {texts:?}"), || {
             let text = self.text();
-            if texts.iter().all(|part| text.contains(part)) {
-                return;
-            }
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "not {texts:?}, but:\n{text}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            wait::require(texts.iter().all(|part| text.contains(part)), || text)
+        });
     }
     /// Waits for a link or a button labelled `name`, and clicks it.
     fn click(&self, name: &str) {
         let script = "const all = [...document.querySelectorAll('a, button')];
                       const one = all.find((one) => one.innerText.trim().toLowerCase() === arguments[0].toLowerCase());
                       one?.click(); return !!one;";
-        until(name, || self.run(script, &[name]) == true);
+        wait::until(name, || self.run(script, &[name]) == true);
     }
     fn fill(&self, selector: &str, value: &str) {
         let script = "const one = document.querySelector(arguments[0]);
                       if (one) { one.value = arguments[1]; for (const kind of ['input', 'change']) one.dispatchEvent(new Event(kind, { bubbles: true })); }
                       return !!one;";
-        until(selector, || self.run(script, &[selector, value]) == true);
+        wait::until(selector, || self.run(script, &[selector, value]) == true);
     }
     /// Waits until the page lists the same problems and remedies as `diagnose`.
     fn agrees_with(&self, diagnose: impl Fn() -> Verdict) {
@@ -128,7 +116,7 @@ impl Browser {
             &[],
         );
         self.click("Save a snapshot");
-        until("the download", || self.run("return window.saved !== null", &[]) == true);
+        wait::until("the download", || self.run("return window.saved !== null", &[]) == true);
         let saved = self.run("return `${file} ${saved.replace(/[^ -~]+/g, ' ')}`", &[]);
         saved.as_str().expect("text").to_string()
     }
@@ -282,7 +270,7 @@ fn unhealthy_keyspaces_are_named() {
     second.kill();
     first.kill();
     first.start();
-    until("the page", || http_get(&first.client(), "/console").is_ok());
+    wait::until("the page", || http_get(&first.client(), "/console").is_ok());
     browser.run("location.reload()", &[]);
     browser.shows(&[
         "is catching up with the cluster",
@@ -320,7 +308,7 @@ fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
     browser.click("cluster");
     let is_minutes =
         "const x = window.plot?.scales.x; return x?.max - x?.min >= 60 && x.max - x.min < 600";
-    until("the time axis", || browser.run(is_minutes, &[]) == true);
+    wait::until("the time axis", || browser.run(is_minutes, &[]) == true);
     browser.screenshot("axes");
 
     browser.click("keys");
@@ -333,7 +321,7 @@ fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
     browser.click("keyspaces");
     browser.shows(&["copy\tcannot follow its source", "moved\told source is fenced"]);
     browser.screenshot("lost-source");
-    until("a write to the old source", || {
+    wait::until("a write to the old source", || {
         ok(&old.members[0], &["alarm", "disarm"]);
         crate::harness::http(&old.endpoints(), "POST", "/v3/kv/put", r#"{"key":"aw=="}"#).unwrap().0
             == 200
@@ -472,10 +460,10 @@ fn a_slow_cluster_is_not_taken_for_an_unreachable_one() {
     browser.run(delay, &[]);
 
     // The first survey may have begun before the delay.
-    until("two surveys", || browser.run("return window.surveys.length >= 2", &[]) == true);
+    wait::until("two surveys", || browser.run("return window.surveys.length >= 2", &[]) == true);
     let have_read = browser.run("return window.surveys[1].map((it) => it.readMs !== null)", &[]);
     assert_eq!(have_read, json!([true, true, true]));
 
-    until("the put", || !browser.run("return window.put", &[]).is_null());
+    wait::until("the put", || !browser.run("return window.put", &[]).is_null());
     assert_eq!(browser.run("return window.put", &[]), "done");
 }

@@ -1,9 +1,9 @@
 //! Tests that one event in a cluster is counted as often as etcd counts it. Dashboards and alerts
 //! sum these counters over the members, and compare them with thresholds.
 
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, http, http_get};
+use crate::harness::{Cluster, Member, http, http_get};
+use quorate_test_support::wait;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
 
 /// Long enough that a busy machine causes no election.
 const FLAGS: [&str; 1] = ["--election-timeout=3000"];
@@ -20,14 +20,6 @@ fn count(member: &Member, metric: &str) -> u64 {
     let (_, page) = http_get(&member.client(), "/metrics").expect("a page");
     let series = page.lines().filter(|line| line.split([' ', '{']).next() == Some(metric));
     series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
-}
-
-fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !is_done() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 fn leads(member: &Member) -> bool {
@@ -62,7 +54,7 @@ fn a_renewal_and_an_expiry_count_once_in_the_cluster() {
 
     let total = |metric| cluster.members.iter().map(|member| count(member, metric)).sum::<u64>();
     let expired = "etcd_debugging_server_lease_expired_total";
-    wait_until("every member has revoked the lease", || {
+    wait::until("every member has revoked the lease", || {
         total("etcd_debugging_lease_revoked_total") == 3 && total(expired) > 0
     });
     // A linearizable read waits until the revocation has been applied and counted.

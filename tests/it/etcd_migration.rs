@@ -9,6 +9,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate_requires::requires;
+use quorate_test_support::wait::Wait;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
@@ -181,11 +182,9 @@ fn migrating_from_etcd_and_back_loses_nothing() {
     let acked = std::mem::take(&mut *shared.acked.lock().expect("no panic"));
     let newest = acked.values().filter_map(|acks| acks.last()).map(|ack| ack.1).max();
     let newest = newest.expect("somebody has written");
-    let begun = Instant::now();
-    while shared.seen.lock().expect("no panic").last().is_none_or(|event| event.0 < newest) {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "the watcher stays behind {newest}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    Wait::within(WAIT_TIMEOUT).until(&format!("the watcher reaches {newest}"), || {
+        shared.seen.lock().expect("no panic").last().is_some_and(|event| event.0 >= newest)
+    });
     shared.is_done.store(true, SeqCst);
     clients.join().expect("no panic");
     drop(server);

@@ -3,7 +3,7 @@
 
 use crate::auth::{enable, token, with_token};
 use crate::client::{Client, refused};
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, channel};
+use crate::harness::{Cluster, WAIT_TIMEOUT, channel};
 use crate::keyspaces::{ok, tool};
 use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
@@ -15,8 +15,9 @@ use quorate::api::proto::v3electionpb::election_client::ElectionClient;
 use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate::api::proto::v3lockpb::{LockRequest, UnlockRequest};
-use rustix::process::{Pid, Signal, kill_process};
-use std::time::{Duration, Instant};
+use quorate_test_support::wait;
+use rustix::process::Signal;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -49,21 +50,9 @@ pub fn campaign(
     async move { client.campaign(request).await.map(drop) }
 }
 
-async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "never: {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
-}
-
 pub async fn wait_for_keys(client: &Client, prefix: &str, count: i64) {
     let what = format!("{count} keys below {prefix}");
-    wait_until(&what, async || client.all(prefix).await.unwrap().count == count).await;
-}
-
-fn signal(member: &Member, signal: Signal) {
-    kill_process(Pid::from_raw(member.pid() as i32).unwrap(), signal).unwrap();
+    wait::until_async(&what, async || client.all(prefix).await.unwrap().count == count).await;
 }
 
 fn in_keyspace<T>(message: T) -> Request<T> {
@@ -82,15 +71,15 @@ async fn a_client_that_leaves_during_its_first_write_leaves_no_key() {
     let before = client.all("n/").await.unwrap().header.unwrap().revision;
 
     // The writes cannot commit while the peer is paused.
-    signal(peer, Signal::STOP);
+    peer.signal(Signal::STOP);
     let patience = Duration::from_millis(500);
     timeout(patience, lock(&channel, "n/lock", lease)).await.unwrap_err();
     timeout(patience, campaign(&channel, "n/election", lease, "v")).await.unwrap_err();
     timeout(patience, lock(&channel, "held", lease)).await.unwrap_err();
     sleep(patience).await;
-    signal(peer, Signal::CONT);
+    peer.signal(Signal::CONT);
 
-    wait_until("two puts and two deletions", async || {
+    wait::until_async("two puts and two deletions", async || {
         client.all("n/").await.unwrap().header.unwrap().revision == before + 4
     })
     .await;
@@ -136,11 +125,13 @@ async fn a_repeated_call_survives_the_cleanup_of_the_first() {
     let first = tokio::spawn(campaign(&channel, "e", waiter, "first"));
     wait_for_keys(&client, "e/", 2).await;
     let second = tokio::spawn(campaign(&channel, "e", waiter, "second"));
-    wait_until("the second call has arrived", async || waiter_key().await.value == "second").await;
+    wait::until_async("the second call has arrived", async || waiter_key().await.value == "second")
+        .await;
 
     let shared = waiter_key().await.create_revision;
     first.abort();
-    wait_until("the key is put again", async || waiter_key().await.create_revision > shared).await;
+    wait::until_async("the key is put again", async || waiter_key().await.create_revision > shared)
+        .await;
 
     LeaseClient::new(channel).lease_revoke(pb::LeaseRevokeRequest { id: holder }).await.unwrap();
     second.await.unwrap().unwrap();
@@ -161,7 +152,7 @@ async fn a_waiter_outlasts_changes_of_users() {
 
     let key = lock().await.unwrap().into_inner().key;
     let waiter = tokio::spawn(lock());
-    wait_until("the waiter has its key", async || {
+    wait::until_async("the waiter has its key", async || {
         let keys =
             pb::RangeRequest { key: "l/".into(), range_end: "l0".into(), ..Default::default() };
         let keys = KvClient::new(channel.clone()).range(with_token(keys, Some(&root))).await;
@@ -215,7 +206,7 @@ async fn a_waiter_whose_replica_moves_away_leaves_no_key() {
     grant(2).await;
     lock(1).await.unwrap().unwrap();
     let waiter = lock(2);
-    wait_until("the waiter has its key", async || keys().contains("l/2")).await;
+    wait::until_async("the waiter has its key", async || keys().contains("l/2")).await;
     ok(member, &["keyspace", "place", "far", "--on", &other.name]);
 
     waiter.await.unwrap().unwrap_err();
@@ -236,7 +227,7 @@ async fn a_broken_tunnel_asks_for_a_retry_only_if_nothing_was_sent() {
     put().await.unwrap();
 
     // The forwarding member cannot tell this host from one that has applied the put.
-    signal(host, Signal::STOP);
+    host.signal(Signal::STOP);
     let sent = tokio::spawn(put());
     sleep(Duration::from_secs(1)).await;
     host.kill();
@@ -320,7 +311,7 @@ async fn a_forwarded_call_reports_its_own_deadline() {
     assert!(lock("60S").await.contains(" 200 "));
 
     // Without the host's own answer, only the forwarding member can end the call.
-    signal(&cluster.members[1], Signal::STOP);
+    cluster.members[1].signal(Signal::STOP);
     let response = lock("100m").await;
     assert!(response.contains("context deadline exceeded"), "{response}");
 }

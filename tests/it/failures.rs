@@ -5,6 +5,7 @@
 use crate::client::Client;
 use crate::harness::{Cluster, runtime};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate_test_support::wait::Wait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -139,14 +140,8 @@ fn without_a_quorum_writes_fail_clearly_and_come_back_by_themselves() {
         assert_eq!(read.kvs.first().map(|kv| kv.value.as_ref()), Some(b"1".as_slice()));
 
         cluster.members[1].start();
-        let begun = Instant::now();
-        while let Err(error) = client.put("q/after", "3").await {
-            assert!(
-                begun.elapsed() < Duration::from_secs(20),
-                "service does not resume: {error:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let put = async || client.put("q/after", "3").await.map_err(|error| format!("{error:?}"));
+        Wait::seconds(20).until_async("service resumes", put).await;
     });
 }
 

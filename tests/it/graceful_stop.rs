@@ -2,7 +2,7 @@
 
 use crate::client::{Client, refused};
 use crate::failed_calls::{campaign, grant, lock, wait_for_keys};
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, channel};
+use crate::harness::{Cluster, Member, channel};
 use crate::keyspaces::ok;
 use bytes::Bytes;
 use prost::Message as _;
@@ -11,6 +11,7 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::v3lockpb::UnlockRequest;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
+use quorate_test_support::wait;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -28,22 +29,14 @@ const TIMED_OUT: &str = "etcdserver: request timed out";
 /// Sends SIGTERM, and waits until the member has closed its port.
 async fn begin_stop(member: &Member) {
     member.send_sigterm();
-    while TcpStream::connect(member.client()).await.is_ok() {
-        sleep(Duration::from_millis(10)).await;
-    }
+    let is_closed = async || TcpStream::connect(member.client()).await.is_err();
+    wait::until_async("the port is closed", is_closed).await;
 }
 
 /// Waits without blocking the runtime, whose connections must notice the stop.
 async fn assert_exits(member: &mut Member) {
-    let exit = async {
-        loop {
-            match member.exits_within(Duration::from_millis(1)) {
-                Some(status) => return status,
-                None => sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    assert!(tokio::time::timeout(WAIT_TIMEOUT, exit).await.unwrap().success());
+    let exit_status = async || member.exits_within(Duration::ZERO);
+    assert!(wait::until_async("the member exits", exit_status).await.success());
 }
 
 #[tokio::test]

@@ -1,14 +1,15 @@
 //! What etcd gets from Go's libraries or from its order of start-up, and its users rely on.
 
-use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get, quorate};
+use crate::harness::{Cluster, CommandOutput, Member, http_get, quorate};
 use crate::http_client::{HttpClient, Stream, b64};
 use crate::placement::health::create_on;
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const WATCH: &str = r#"{"create_request":{"key":"YQ=="}}"#;
 
@@ -21,11 +22,9 @@ fn wait_for_counted_watch(member: &Member, prefix: &str) {
     let is_counted = |line: &str| {
         line.starts_with(prefix) && line.contains("etcdserverpb.Watch") && line.ends_with(" 1")
     };
-    let begun = Instant::now();
-    while !http_get(&member.client(), "/metrics").expect("metrics").1.lines().any(is_counted) {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "no {prefix}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::until(prefix, || {
+        http_get(&member.client(), "/metrics").expect("metrics").1.lines().any(is_counted)
+    });
 }
 
 /// Listens on a free port until the process ends, and returns the address.

@@ -5,9 +5,10 @@ use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};
 use crate::http_client::HttpClient;
 use quorate::kv::mvcc::incompressible_text;
+use quorate_test_support::wait;
 use serde_json::Value;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long to wait for a log line, long enough for the slowest machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,23 +30,20 @@ impl LogReader<'_> {
     /// Waits for a line, after the previous match, that has this level and contains all of `words`
     /// in its message or fields.
     fn expect_line(&mut self, level: &str, words: &[&str]) -> Value {
-        let begun = Instant::now();
-        loop {
-            let lines = lines(self.log);
-            let is_it = |line: &Value| {
-                let text = line.to_string();
-                line["level"] == level && words.iter().all(|word| text.contains(word))
-            };
-            if let Some(ahead) = lines.iter().skip(self.at).position(is_it) {
-                self.at += ahead + 1;
-                return lines[self.at - 1].clone();
+        let is_it = |line: &Value| {
+            let text = line.to_string();
+            line["level"] == level && words.iter().all(|word| text.contains(word))
+        };
+        let (ahead, line) = wait::until(&format!("a line at {level} with {words:?}"), || {
+            let rest: Vec<Value> = lines(self.log).into_iter().skip(self.at).collect();
+            match rest.iter().position(is_it) {
+                Some(ahead) => Ok((ahead, rest[ahead].clone())),
+                None => Err(rest.iter().map(Value::to_string).collect::<Vec<_>>().join("\n")),
             }
-            if begun.elapsed() > WAIT_TIMEOUT {
-                let rest: Vec<String> = lines.iter().skip(self.at).map(Value::to_string).collect();
-                panic!("no {level} line with {words:?} in\n{}", rest.join("\n"));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        });
+
+        self.at += ahead + 1;
+        line
     }
 }
 
@@ -151,11 +149,7 @@ fn grow_and_shrink(
     let url = format!("http://127.0.0.1:{port}");
     // Retry, because the cluster refuses a new member until the existing ones have been connected
     // for a while.
-    let begun = Instant::now();
-    while let Err(status) = runtime.block_on(client.add(&[&url], true)) {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{status:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait::until("the learner is added", || runtime.block_on(client.add(&[&url], true)));
     let added = reader.expect_line("info", &["added member", &url]);
     assert_eq!(added["added-peer-is-learner"], true);
     let id = u64::from_str_radix(added["added-peer-id"].as_str().expect("an id"), 16).expect("hex");

@@ -8,6 +8,7 @@ use crate::harness::{
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::mvcc::incompressible_text;
 use quorate_test_support::ca::{CertificateAuthority, Subject};
+use quorate_test_support::wait::{self, Wait};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -29,6 +30,30 @@ pub fn ok(member: &Member, args: &[&str]) -> String {
     let ran = ctl(member, args);
     assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
     ran.stdout
+}
+
+/// Repeats a command until its result is the expected one, and returns that result.
+#[track_caller]
+pub fn ctl_until(
+    member: &Member,
+    args: &[&str],
+    is_expected: impl Fn(&CommandOutput) -> bool,
+) -> CommandOutput {
+    wait::until(&args.join(" "), || {
+        let ran = ctl(member, args);
+        if is_expected(&ran) { Ok(ran) } else { Err(format!("{ran:?}")) }
+    })
+}
+
+#[track_caller]
+pub fn ctl_until_ok(member: &Member, args: &[&str]) {
+    ctl_until(member, args, |ran| ran.code == 0);
+}
+
+/// Repeats a command until its output or its errors contain `text`.
+#[track_caller]
+pub fn wait_for_output(member: &Member, args: &[&str], text: &str) {
+    ctl_until(member, args, |ran| ran.stdout.contains(text) || ran.stderr.contains(text));
 }
 
 /// Returns the columns of the `keyspace list` row for the keyspace `name`.
@@ -81,11 +106,7 @@ fn a_keyspace_keeps_its_configured_history() {
     wait_serving(&member.client(), Duration::from_secs(30)).expect("it starts again");
     let has_first = |name| ctl(member, &["--keyspace", name, "get", "k", "--rev=2"]).code == 0;
     let loses_first = |name| {
-        let limit = Instant::now() + Duration::from_secs(30);
-        while has_first(name) {
-            assert!(Instant::now() < limit, "{name} is not compacted");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        Wait::seconds(30).until(&format!("{name} is compacted"), || !has_first(name));
         ctl(member, &["--keyspace", name, "get", "k", "--rev=2"]).fails("has been compacted");
     };
     loses_first("plain");
@@ -164,11 +185,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     std::thread::sleep(Duration::from_millis(4_500));
     ok(member, &["keyspace", "resume", "team-7"]);
     assert_eq!(list("team-7"), "of team 7\nx\n");
-    let gone = Instant::now() + Duration::from_secs(30);
-    while list("team-7") != "of team 7\n" {
-        assert!(Instant::now() < gone, "the lease never ends");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Wait::seconds(30).until("the lease ends", || list("team-7") == "of team 7\n");
 
     // A deleted keyspace can be resumed until it is permanently removed.
     ok(member, &["keyspace", "delete", "team-7"]);
@@ -282,19 +299,15 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
     ok(member, &["put", "k", &value]);
     assert_eq!(ok(member, &["alarm", "list"]), "");
     assert!(ok(member, &["--keyspace=small", "alarm", "list"]).contains("NOSPACE"));
-    let until = Instant::now() + Duration::from_secs(30);
-    while !ctl(member, &["keyspace", "list"]).stderr.contains("small has an active alarm") {
-        assert!(Instant::now() < until, "the list does not warn about the alarm");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    Wait::seconds(30).until("the list warns about the alarm", || {
+        ctl(member, &["keyspace", "list"]).stderr.contains("small has an active alarm")
+    });
     ctl(member, &["keyspace", "quota", "default", "1GiB"]).fails("--quota-backend-bytes");
     ctl(member, &["keyspace", "limit", "small", "--keys=-1"]).fails("or 0 for no limit");
     ok(member, &["keyspace", "quota", "small", "64MiB"]);
-    let until = Instant::now() + Duration::from_secs(30);
-    while ctl(member, &["--keyspace=small", "put", "more", &value]).code != 0 {
-        assert!(Instant::now() < until, "writes still fail after the quota was raised");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    Wait::seconds(30).until("the raised quota allows writes", || {
+        ctl(member, &["--keyspace=small", "put", "more", &value]).code == 0
+    });
 
     // Users and roles have their own size limit, because the storage quota does not count them (as
     // in etcd).
@@ -603,15 +616,11 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ok(member, &["keyspace", "restore", "b", &file, "--from=a"]);
     ok(member, &["keyspace", "clone", "a", "c", "--rev=6", "--bump-revision=1000"]);
     late.start();
-    let until = Instant::now() + Duration::from_secs(30);
-    loop {
+    Wait::seconds(30).every_ms(0).until("the member catches up", || {
         let anonymous = ctl(late, &["--keyspace=b", "get", "k", "--consistency=s"]);
         assert_ne!(anonymous.code, 0, "it is never an empty keyspace without users");
-        if anonymous.stderr.contains("user name is empty") {
-            break;
-        }
-        assert!(Instant::now() < until, "the member does not catch up");
-    }
+        anonymous.stderr.contains("user name is empty")
+    });
     assert_eq!([hash(member, "b"), hash(late, "b")], [expected.clone(), expected]);
     assert!(within(late, "b", &["lease", "timetolive", lease, "--keys"]).contains("[leased]"));
     assert_eq!(within(member, "c", &["get", "", "--prefix"]), at_six);
@@ -729,18 +738,14 @@ fn an_evicted_keyspace_is_loaded_unchanged() {
     let mut watcher = watch_history(member, "watched");
     assert!(has_events(&mut watcher, WAIT_TIMEOUT));
     assert_eq!(within("used", &["--user=root:secret", "get", "k"]).code, 0);
-    let (listed, limit) =
-        (row(member, "plain")[..4].to_vec(), Instant::now() + Duration::from_secs(90));
+    let listed = row(member, "plain")[..4].to_vec();
     let is_evicted = || {
         http_get(&member.client(), "/metrics")
             .expect("a page")
             .1
             .contains("\nquorate_keyspaces_unfolded 3\n")
     };
-    while !is_evicted() {
-        assert!(Instant::now() < limit, "they stay in memory");
-        std::thread::sleep(Duration::from_millis(250));
-    }
+    Wait::seconds(90).until("the unused keyspaces are evicted", is_evicted);
     ok(member, &["keyspace", "suspend", "suspended"]);
     ok(member, &["keyspace", "limit", "limited", "--keys=1"]);
     ok(member, &["keyspace", "delete", "deleted", "--now"]);

@@ -1,25 +1,15 @@
 //! Tests how `quorate ctl lock NAME COMMAND` handles signals, and what the command inherits.
 
-use crate::harness::{Cluster, CommandOutput, WAIT_TIMEOUT, tools};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::harness::{Cluster, CommandOutput, tools};
+use quorate_test_support::process::{Process, Signal};
+use quorate_test_support::wait;
 use std::io::Write as _;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
 /// Creates the file `started`, and waits for SIGTERM for about a minute. On SIGTERM it creates the
 /// file `terminating`, and exits with 7 once its standard input is closed.
 const SCRIPT: &str = "trap 'touch terminating; read line; exit 7' TERM; touch started; \
                       for i in $(seq 600); do sleep 0.1; done";
-
-/// A process that is killed on drop, so that a failed test does not leave it running.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn ctl(cluster: &Cluster, args: &[&str]) -> Command {
     let mut command = Command::new(tools().join("quoratectl"));
@@ -34,32 +24,23 @@ fn is_locked(cluster: &Cluster) -> bool {
     output.stdout.contains("job/")
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 #[test]
 fn sigterm_is_forwarded_and_the_lock_is_held_until_the_command_exits() {
     let cluster = Cluster::start("lock-sigterm", 1, &[]);
     let exists = |name: &str| cluster.dir.path().join(name).exists();
     // The lease outlasts the test, so only an explicit release can remove the lock's key.
     let mut command = ctl(&cluster, &["lock", "--ttl=3600", "job", "--", "sh", "-c", SCRIPT]);
-    let mut holder = KillOnDrop(command.stdin(Stdio::piped()).spawn().expect("quoratectl starts"));
-    let holder = &mut holder.0;
-    wait_until("the command starts", || exists("started"));
+    let mut holder = Process::spawn(command.stdin(Stdio::piped()));
+    wait::until("the command starts", || exists("started"));
 
-    kill_process(Pid::from_child(holder), Signal::TERM).expect("SIGTERM is sent");
-    wait_until("the command receives SIGTERM", || exists("terminating"));
+    holder.signal(Signal::TERM);
+    wait::until("the command receives SIGTERM", || exists("terminating"));
     assert!(is_locked(&cluster), "the lock was released while the command was running");
-    assert_eq!(holder.try_wait().expect("a status"), None, "quoratectl did not wait");
+    assert_eq!(holder.exit_status(), None, "quoratectl did not wait");
 
-    drop(holder.stdin.take());
-    wait_until("quoratectl exits", || holder.try_wait().expect("a status").is_some());
-    assert_eq!(holder.wait().expect("a status").code(), Some(7));
+    drop(holder.take_stdin());
+    let status = wait::until("quoratectl exits", || holder.exit_status());
+    assert_eq!(status.code(), Some(7));
     assert!(!is_locked(&cluster), "the lock was not released");
 }
 
@@ -113,9 +94,9 @@ fn a_command_does_not_get_the_input_of_an_interactive_watch() {
 
     let mut command = ctl(&cluster, &["watch", "--interactive"]);
     command.stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut watch = KillOnDrop(command.spawn().expect("quoratectl starts"));
-    let input = watch.0.stdin.as_mut().expect("a pipe");
+    let mut watch = Process::spawn(&mut command);
+    let mut input = watch.take_stdin();
     writeln!(input, "watch key --rev=1 -- sh -c \"cat; touch ended\"").expect("it reads");
 
-    wait_until("the command's input ends", || cluster.dir.path().join("ended").exists());
+    wait::until("the command's input ends", || cluster.dir.path().join("ended").exists());
 }

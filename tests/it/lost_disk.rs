@@ -2,6 +2,8 @@
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, server_binary};
 use quorate_test_support::ca::{CertificateAuthority, Subject};
+use quorate_test_support::process::Signal;
+use quorate_test_support::wait;
 use std::net::TcpListener;
 use std::process::Command;
 
@@ -72,28 +74,21 @@ fn wipe(member: &mut Member) {
     let _ = std::fs::remove_dir_all(&member.data_dir);
 }
 
-fn signal(members: &[Member], signal: &str) {
-    let pids = members.iter().map(|member| member.pid().to_string());
-    assert!(Command::new("kill").arg(signal).args(pids).status().expect("ran").success());
-}
-
 fn replace(cluster: &mut Cluster, at: usize, scheme: &str) {
     let (member, other) = (&cluster.members[at], &cluster.members[2]);
     other.wait_until_serving();
     ctl(other, &["member", "replace", &member.name, "--peer-urls", &url(member, scheme)]);
     cluster.members[at].start();
     let joined = || ctl(&cluster.members[2], &["member", "list"]).matches(" started").count() == 3;
-    let begun = std::time::Instant::now();
-    while !joined() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", cluster.members[at].log_text());
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
+    wait::until("the member has joined", || {
+        wait::require(joined(), || cluster.members[at].log_text())
+    });
     assert_eq!(keys(&cluster.members[at]), "first");
 }
 
 /// Wipes the first member while its peers are paused, and writes to the cluster that it starts.
 fn start_second_cluster(cluster: &mut Cluster) {
-    signal(&cluster.members[1..], "-STOP");
+    cluster.members[1..].iter().for_each(|member| member.signal(Signal::STOP));
     let first = &mut cluster.members[0];
     wipe(first);
     first.start();
@@ -106,7 +101,7 @@ fn a_second_cluster_stops_keeps_its_writes_and_joins_once_replaced() {
     for scheme in ["http", "https"] {
         let mut cluster = grown(scheme, 3);
         start_second_cluster(&mut cluster);
-        signal(&cluster.members[1..], "-CONT");
+        cluster.members[1..].iter().for_each(|member| member.signal(Signal::CONT));
         let first = &mut cluster.members[0];
         assert!(!first.wait_for_exit(WAIT_TIMEOUT).success());
         first.wait_for_log(&["quorate ctl member replace m1", "second cluster"]);
@@ -133,11 +128,11 @@ fn a_caller_that_cannot_be_dialed_does_not_keep_a_second_cluster_running() {
     third.start();
     third.wait_until_serving();
     start_second_cluster(&mut cluster);
-    signal(&cluster.members[2..], "-CONT");
+    cluster.members[2..].iter().for_each(|member| member.signal(Signal::CONT));
     cluster.members[0].wait_for_log(&["refused a remote peer"]);
     // Let it call several times before the second member does.
     std::thread::sleep(std::time::Duration::from_secs(1));
-    signal(&cluster.members[1..2], "-CONT");
+    cluster.members[1..2].iter().for_each(|member| member.signal(Signal::CONT));
     assert!(!cluster.members[0].wait_for_exit(WAIT_TIMEOUT).success());
 }
 
@@ -176,7 +171,7 @@ fn a_caller_without_a_certificate_cannot_stop_an_established_member() {
             std::fs::write(file, format!("{head} 0\n")).expect("written");
             first.start();
         }
-        signal(&cluster.members[1..], "-CONT");
+        cluster.members[1..].iter().for_each(|member| member.signal(Signal::CONT));
         cluster.members[0].wait_for_log(&["an unauthenticated caller claims"]);
         cluster.members[0].wait_until_serving();
     }
@@ -185,7 +180,7 @@ fn a_caller_without_a_certificate_cannot_stop_an_established_member() {
 #[test]
 fn a_copy_from_before_the_cluster_grew_stops_and_stays_stopped() {
     let mut cluster = grown("http", 2);
-    signal(&cluster.members[1..], "-STOP");
+    cluster.members[1..].iter().for_each(|member| member.signal(Signal::STOP));
     let first = &mut cluster.members[0];
     wipe(first);
     std::fs::rename(first.data_dir.with_extension("alone"), &first.data_dir).expect("moved");
@@ -193,7 +188,7 @@ fn a_copy_from_before_the_cluster_grew_stops_and_stays_stopped() {
     std::fs::remove_file(first.data_dir.join("member/probation")).expect("removed");
     first.start();
     first.wait_until_serving();
-    signal(&cluster.members[1..], "-CONT");
+    cluster.members[1..].iter().for_each(|member| member.signal(Signal::CONT));
     assert!(!cluster.members[0].wait_for_exit(WAIT_TIMEOUT).success());
     cluster.members[1].kill();
     cluster.members[0].start();

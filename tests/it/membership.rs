@@ -7,11 +7,13 @@ use crate::harness::{
 };
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_requires::requires;
+use quorate_test_support::wait::{self, Wait};
 use std::fmt::Debug;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::{Code, Status};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT: Wait = Wait::within(WAIT_TIMEOUT);
 
 /// Returns the value of the variable `name` in the output of `member add`.
 fn variable(text: &str, name: &str) -> String {
@@ -23,17 +25,15 @@ fn variable(text: &str, name: &str) -> String {
 /// Retries the command until it succeeds. A membership change requires that the members have
 /// published their names and have been connected for five seconds.
 fn retry_until_ok(ctl: &Etcdctl, args: &[&str]) -> String {
-    let begun = Instant::now();
-    loop {
+    WAIT.every_ms(250).until(&args.join(" "), || {
         let ran = ctl.run(args);
         if ran.code == 0 {
-            return ran.stdout;
+            return Ok(ran.stdout);
         }
         let early = ["etcdserver: unhealthy cluster", "due to not enough started members"];
         assert!(early.iter().any(|text| ran.stderr.contains(text)), "{args:?}: {ran:?}");
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{args:?}: {ran:?}");
-        std::thread::sleep(Duration::from_millis(250));
-    }
+        Err(ran.stderr)
+    })
 }
 
 /// Adds a member as the manual describes, and starts it with the settings that `member add`
@@ -70,11 +70,11 @@ fn id_of(ctl: &Etcdctl, name: &str) -> String {
 
 /// Waits until `member list` shows at least `count` members as started.
 fn started(ctl: &Etcdctl, count: usize) {
-    let begun = Instant::now();
-    while list(ctl).iter().filter(|row| row[1] == "started").count() < count {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", list(ctl));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    WAIT.until(&format!("{count} members have started"), || {
+        let rows = list(ctl);
+        let started = rows.iter().filter(|row| row[1] == "started").count();
+        wait::require(started >= count, || format!("{rows:?}"))
+    });
 }
 
 /// Stops the member with SIGTERM. Quorate must exit with code 0, whereas etcd dies from the signal.
@@ -91,18 +91,11 @@ fn error_of<T: Debug>(result: Result<T, Status>) -> (Code, String) {
 
 /// Waits until one of `members` is the leader, and returns its index.
 pub fn leader(members: &[&Member]) -> usize {
-    let begun = Instant::now();
     let runtime = runtime();
-    loop {
-        let is_leader = |member: &&Member| {
-            runtime.block_on(async { Client::new(&member.client()).is_leader().await })
-        };
-        if let Some(at) = members.iter().position(is_leader) {
-            return at;
-        }
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "no leader was elected");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let is_leader = |member: &&Member| {
+        runtime.block_on(async { Client::new(&member.client()).is_leader().await })
+    };
+    WAIT.until("a leader is elected", || members.iter().position(is_leader))
 }
 
 #[requires(etcdctl)]
@@ -199,11 +192,7 @@ fn a_learner_is_promoted_automatically_after_a_restart_of_its_leader() {
 
     member.set_flag("--initial-cluster", &variable(&added.stdout, "ETCD_INITIAL_CLUSTER"));
     member.start();
-    let begun = Instant::now();
-    while learners() > 0 {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", member.log_text());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    WAIT.until("the learner is promoted", || wait::require(learners() == 0, || member.log_text()));
     member.wait_until_serving();
     assert_eq!(member.ctl().ok(&["get", "key"]), "key\nvalue\n");
 }
@@ -229,14 +218,12 @@ fn learners_are_added_promoted_and_moved() {
 
     let learner = add(&mut cluster, &ctl, "m2", true);
     let here = cluster.members[learner].ctl();
-    let begun = Instant::now();
     // A learner answers serializable reads and its status, and nothing else.
-    while here.run(&["get", "l/1", "--consistency=s"]).stdout != "l/1\none\n"
-        || !list(&ctl).iter().any(|row| row[2] == "m2")
-    {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", cluster.members[learner].log_text());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    WAIT.until("the learner has caught up", || {
+        let has_key = here.run(&["get", "l/1", "--consistency=s"]).stdout == "l/1\none\n";
+        let is_ready = has_key && list(&ctl).iter().any(|row| row[2] == "m2");
+        wait::require(is_ready, || cluster.members[learner].log_text())
+    });
     here.run(&["put", "l/2", "x"]).fails("etcdserver: rpc not supported for learner");
     let status = here.ok(&["endpoint", "status", "-w", "json"]);
     assert!(status.contains("\"isLearner\":true"), "{status}");
@@ -313,12 +300,12 @@ fn leaders_move_and_are_removed() {
 
 /// Waits until every member has published its name.
 async fn all_started(client: &Client) {
-    let begun = Instant::now();
     let unnamed = |list: &pb::MemberListResponse| list.members.iter().any(|m| m.name.is_empty());
-    while client.members(true).await.map_or(true, |list| unnamed(&list)) {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", client.members(false).await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until_async("all members have started", async || match client.members(true).await {
+        Ok(list) if !unnamed(&list) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
 }
 
 #[test]
@@ -361,17 +348,13 @@ fn every_refusal_has_etcds_code_and_text() {
             client.update(members[0].id, other).await.expect("nothing changes");
             // The cluster counts as unhealthy until its members have been connected for five
             // seconds.
-            let begun = Instant::now();
-            loop {
+            WAIT.until_async("the cluster is healthy", async || {
                 let answer = error_of(client.add(other, false).await);
-                if answer == exists {
-                    break;
-                }
                 let early = (Code::Unavailable, "etcdserver: unhealthy cluster".to_string());
-                assert_eq!(answer, early);
-                assert!(begun.elapsed() < WAIT_TIMEOUT);
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
+                assert!(answer == exists || answer == early, "{answer:?}");
+                answer == exists
+            })
+            .await;
             assert_eq!(error_of(client.add(other, true).await), exists);
         }
         // A learner that never starts can be added and removed, but not removed twice.

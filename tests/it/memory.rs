@@ -12,6 +12,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::quorate::KeyspaceFollowRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::kv::mvcc::incompressible_text;
+use quorate_test_support::wait;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::process::Command;
 use tonic::codec::CompressionEncoding::Gzip;
@@ -64,7 +65,7 @@ impl Capped {
 
     async fn wait_for_keys(&self, count: i64) {
         let request = pb::RangeRequest { count_only: true, ..range("k", "l") };
-        crate::space::until("the command is applied", || async {
+        wait::until_async("the command is applied", async || {
             self.kv.clone().range(request.clone()).await.is_ok_and(|it| it.get_ref().count == count)
         })
         .await;

@@ -10,6 +10,7 @@ use crate::harness::{
 use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Subject};
+use quorate_test_support::wait;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -30,16 +31,11 @@ fn ok(member: &Member, line: &str) -> String {
 
 /// Repeats a command until its output contains `text`.
 #[track_caller]
-fn until(member: &Member, line: &str, text: &str) {
-    let begun = Instant::now();
-    loop {
+fn wait_for_output(member: &Member, line: &str, text: &str) {
+    wait::until(&format!("{line} prints {text:?}"), || {
         let ran = ctl(member, line);
-        if ran.stdout.contains(text) {
-            return;
-        }
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{line}: no {text:?} in {ran:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        wait::require(ran.stdout.contains(text), || format!("{ran:?}"))
+    });
 }
 
 fn etcd(flags: &[&str]) -> Cluster {
@@ -121,7 +117,7 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
     old.start();
     let (old, new) = (&*old, &target.members[0]);
     let tls = format!("--cacert={ca} --cert={certificate} --key={key}");
-    until(old, &format!("{tls} put shop/a 1"), "OK");
+    wait_for_output(old, &format!("{tls} put shop/a 1"), "OK");
     for line in [
         "user add root:hunter2-hunter2",
         "user grant-role root root",
@@ -247,7 +243,7 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
         ok(old, line);
     }
     new.start();
-    until(new, "migrate status", "equal at revision 8");
+    wait_for_output(new, "migrate status", "equal at revision 8");
     let all = "get a z";
     let expected = ok(old, all);
     assert_eq!(ok(new, all), expected);
@@ -256,8 +252,8 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(new, "migrate status", "diverged");
-    until(new, "diagnose -w json", "migration-diverged");
+    wait_for_output(new, "migrate status", "diverged");
+    wait_for_output(new, "diagnose -w json", "migration-diverged");
     assert_eq!(ok(new, &format!("{all} --consistency=s")), expected);
     ctl(new, "migrate promote --source-lost").fails("not lost");
     old.kill();
@@ -282,7 +278,7 @@ fn a_large_etcd_is_not_asked_for_a_hash_until_it_is_fenced() {
         metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().to_string()
     };
     ok(new, &format!("migrate start --source-endpoints={}", old.client()));
-    until(new, "migrate status", "equal at revision 21");
+    wait_for_output(new, "migrate status", "equal at revision 21");
     assert_eq!(hashes(), "0");
     ok(new, "migrate switch --ignore-other-clients");
     assert_eq!(hashes(), "1");
@@ -297,15 +293,15 @@ fn a_source_that_has_lost_a_compaction_is_reported() {
         ok(old, line);
     }
     ok(new, &format!("migrate start --source-endpoints={}", old.client()));
-    until(new, "migrate status", "equal at revision 3");
+    wait_for_output(new, "migrate status", "equal at revision 3");
     new.kill();
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(old, "put a 2", "OK");
+    wait_for_output(old, "put a 2", "OK");
     ok(old, "put b 1");
     new.start();
-    until(new, "migrate status", "diverged");
+    wait_for_output(new, "migrate status", "diverged");
 }
 
 #[requires(quorate)]
@@ -331,11 +327,11 @@ fn a_standby_switches_nothing_after_an_abort_or_while_a_keyspace_is_deleted() {
     ok(old, "put still writable");
 
     ok(old, "keyspace delete gone");
-    until(new, "migrate status", "has deleted keyspace gone");
+    wait_for_output(new, "migrate status", "has deleted keyspace gone");
     ctl(new, "migrate promote --all-keyspaces").fails("nothing was switched");
     ok(old, "--keyspace=kept put still writable");
     ok(new, "keyspace delete gone");
-    until(new, "migrate promote --all-keyspaces", "stop the source");
+    wait_for_output(new, "migrate promote --all-keyspaces", "stop the source");
     ctl(old, "--keyspace=kept put fenced write").fails("corrupt");
-    until(old, "diagnose -w json", "the alarm is its fence");
+    wait_for_output(old, "diagnose -w json", "the alarm is its fence");
 }

@@ -6,12 +6,14 @@ mod hosts;
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate, runtime};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
+use quorate_test_support::wait::{self, Wait};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT: Wait = Wait::within(WAIT_TIMEOUT);
 
 /// Starts a member as Debian's systemd unit would: with the unit's environment variables, and with
 /// the URL variables that its defaults file shows as comments. The test acts as systemd, and
@@ -206,13 +208,11 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     joined.wait_for_log(&["ready to serve client requests"]);
     let members = ctl_with_tls(&["member", "list"]);
     let id = members.lines().find(|line| line.contains("node2")).and_then(|l| l.split(',').next());
-    let begun = Instant::now();
     // Retry, because the learner may not have caught up yet.
-    while ctl.run(&[&*ca, &cert, &key, "member", "promote", id.expect("it is a member")]).code != 0
-    {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", joined.log_text());
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let promote = [&*ca, &cert, &key, "member", "promote", id.expect("it is a member")];
+    WAIT.until("the learner is promoted", || {
+        wait::require(ctl.run(&promote).code == 0, || joined.log_text())
+    });
     probes(&joined);
 }
 
@@ -299,15 +299,11 @@ fn old_revisions_are_compacted_by_time() {
     }
     member.wait_for_log(&["starting auto periodic compaction"]);
     member.wait_for_log(&["completed auto periodic compaction"]);
-    let begun = Instant::now();
-    loop {
+    WAIT.until("the old revision is compacted", || {
         let old = ctl.run(&["get", "a", "--rev=2"]);
-        if old.stderr.contains("required revision has been compacted") {
-            break;
-        }
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{old:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        let is_compacted = old.stderr.contains("required revision has been compacted");
+        wait::require(is_compacted, || format!("{old:?}"))
+    });
     assert_eq!(ctl.ok(&["get", "a"]), "a\n3\n");
 }
 

@@ -18,6 +18,7 @@ use quorate_engine::transport::roster::Roster;
 use quorate_engine::transport::{
     DirectoryMark, Hello, LocalIdentity, PeerBook, PeerFrame, Refusal, StreamKind, Verdict,
 };
+use quorate_test_support::wait::{self, Wait};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -308,11 +309,10 @@ fn unknown_peers_are_answered_and_forgotten() {
         }
     });
     put(member, "beside them");
-    let begun = Instant::now();
-    while open() > before + 4 {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{} descriptors, {before} before", open());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::until("the descriptors are closed", || {
+        let open = open();
+        wait::require(open <= before + 4, || format!("{open} descriptors, {before} before"))
+    });
     listener.set_nonblocking(true).expect("it can be polled");
     let dialed = listener.accept().map(|(_, from)| from);
     assert_eq!(dialed.expect_err("nobody dials").kind(), ErrorKind::WouldBlock);
@@ -321,12 +321,10 @@ fn unknown_peers_are_answered_and_forgotten() {
 
     // Membership queries are rate-limited, and are answered again shortly after a burst.
     let answered = (0..300).filter(|_| self::roster(member).is_some()).count();
-    let begun = Instant::now();
     assert!(answered > 0, "some are answered");
-    while self::roster(member).is_none() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "never answered again");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    Wait::within(WAIT_TIMEOUT)
+        .every_ms(100)
+        .until("it answers again", || self::roster(member).is_some());
 }
 
 fn copy_dir(from: &Path, to: &Path) {

@@ -8,6 +8,7 @@ use crate::keyspaces::{ctl, ok, post_with_host};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
+use quorate_test_support::wait::Wait;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use tokio_stream::StreamExt as _;
@@ -19,14 +20,8 @@ fn inside<T>(message: T) -> Request<T> {
     request
 }
 
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(90);
-    while !condition() {
-        assert!(Instant::now() < end, "never: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
+/// Moves of replicas take longer than the usual waits.
+const WAIT: Wait = Wait::seconds(90);
 
 fn metric(member: &Member, name: &str) -> u64 {
     let (_, page) = http_get(&member.client(), "/metrics").expect("a page");
@@ -114,7 +109,7 @@ fn a_keyspace_moves_ten_times_and_no_request_fails() {
     ok(&members[0], &["--keyspace=t", "put", "last", "x"]);
     let mut revisions = revisions.concat();
     revisions.sort_unstable();
-    eventually("the watcher has seen all", || watcher.is_finished());
+    WAIT.until("the watcher has seen all", || watcher.is_finished());
     assert!(revisions.iter().copied().eq(2..watcher.join().expect("in order")));
     println!("{} puts; the longest put and get at each member: {waits:?}", revisions.len());
 }
@@ -129,22 +124,22 @@ fn replicas_of_a_lost_member_are_replaced_and_later_rebalanced() {
     }
     (0..4).for_each(|n| drop(ok(first, &["keyspace", "create", &format!("everywhere{n}")])));
     let has = |copies| ctl(first, &["keyspace", "members"]).stdout.matches(copies).count();
-    eventually("each has three", || has(", 3, -") == 4);
+    WAIT.until("each has three", || has(", 3, -") == 4);
     last.kill();
-    eventually("copies are missed", || metric(first, "quorate_keyspaces_short_of_copies") == 3);
-    eventually("the others have all", || has(", 4, -") == 3 && has(", 0, away") == 1);
+    WAIT.until("copies are missed", || metric(first, "quorate_keyspaces_short_of_copies") == 3);
+    WAIT.until("the others have all", || has(", 4, -") == 3 && has(", 0, away") == 1);
     assert_eq!(metric(first, "quorate_keyspaces_short_of_copies"), 0);
     first.wait_for_log(&["keyspace has moved", "a member was lost"]);
     last.start();
-    eventually("each has three again", || has(", 3, -") == 4);
+    WAIT.until("each has three again", || has(", 3, -") == 4);
     let leader_cells = format!(", all, -, {}, ", last.name);
-    eventually("it leads its share", || {
+    WAIT.until("it leads its share", || {
         ok(first, &["keyspace", "where"]).matches(&leader_cells).count() == 1
     });
     assert!(ok(first, &["keyspace", "drain", &last.name]).contains(", 0, drained"));
     let placements = ok(first, &["keyspace", "where"]);
     assert!(placements.contains(", a member was drained\n"), "{placements}");
-    eventually("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leader_cells));
+    WAIT.until("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leader_cells));
     for n in 0..4 {
         assert_eq!(ok(last, &[&format!("--keyspace=t{n}"), "get", "k"]), format!("k\nof {n}\n"));
     }

@@ -4,8 +4,9 @@ use crate::harness::{Cluster, channel};
 use crate::http_client::{HttpClient, b64};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate_test_support::wait::Wait;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::codec::CompressionEncoding;
 
 #[test]
@@ -19,11 +20,9 @@ fn an_rpc_and_its_work_end_at_the_deadline() {
     with_deadline.assert_response("/v3/lock/lock", &lock, 504, late);
     // The timed-out lock request also deletes its waiter key.
     let keys = format!("{{\"key\":\"{}\",\"range_end\":\"{}\"}}", b64("m/"), b64("m0"));
-    let begun = Instant::now();
-    while web.ok("/v3/kv/range", &keys)["count"] != json!("1") {
-        assert!(begun.elapsed() < Duration::from_secs(20), "a key waits for nobody");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    Wait::seconds(20).until("the waiter's key is deleted", || {
+        web.ok("/v3/kv/range", &keys)["count"] == json!("1")
+    });
     // The deadline also ends a stream that has already started.
     let watch = format!("{{\"create_request\":{{\"key\":\"{}\"}}}}", b64("x"));
     let mut events = with_deadline.open("POST", "/v3/watch", &watch);

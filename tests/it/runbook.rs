@@ -6,9 +6,10 @@
 use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, tools};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
+use quorate_test_support::wait::{self, Wait};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -108,16 +109,11 @@ impl Hosts {
     }
     /// Waits until every member serves reads.
     fn wait(&self) {
-        let begun = Instant::now();
-        loop {
+        Wait::within(WAIT_TIMEOUT).until("every member is healthy", || {
             let health = self.ours(&["endpoint", "health"]);
-            if health.code == 0 {
-                return;
-            }
-            let log = || self.hosts[0].member.log_text();
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "{health:?}\n{}", log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let seen = || format!("{health:?}\n{}", self.hosts[0].member.log_text());
+            wait::require(health.code == 0, seen)
+        });
     }
 
     fn run(&self, mut command: Command, args: &[&str]) -> CommandOutput {

@@ -7,25 +7,16 @@ use crate::client::Client;
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate};
 use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the store's file size and the bytes in use, as reported by Status.
 async fn sizes(client: &Client) -> (i64, i64) {
     let status = client.status().await.expect("a status");
     (status.db_size, status.db_size_in_use)
-}
-
-pub async fn until<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F) {
-    let begun = Instant::now();
-    while !done().await {
-        assert!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Puts values of `bytes` bytes under new keys until a put fails with NOSPACE. Returns the number
@@ -110,7 +101,8 @@ async fn sizes_are_true_at_once_and_come_down_again() {
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
     let (_, in_use) = sizes(&client).await;
     assert!(in_use < 3_000_000, "{in_use} in use for 2 MB");
-    until("the alarm ends by itself", || async { client.put("again", "x").await.is_ok() }).await;
+    wait::until_async("the alarm ends by itself", async || client.put("again", "x").await.is_ok())
+        .await;
     ctl.ok(&["defrag"]);
     let (size, in_use) = sizes(&client).await;
     assert!(size < 4_000_000, "{size} for {in_use} in use");
@@ -223,10 +215,11 @@ async fn a_full_disk_accepts_requests_that_free_space() {
     // The member restarts on the full disk, and can still free space afterwards.
     member.kill();
     member.start();
-    until("it is back", || async { client.status().await.is_ok() }).await;
+    wait::until_async("it is back", async || client.status().await.is_ok()).await;
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
     ctl.ok(&["--command-timeout=60s", "defrag"]);
-    until("space is available again", || async { client.put("again", "x").await.is_ok() }).await;
+    wait::until_async("space is available again", async || client.put("again", "x").await.is_ok())
+        .await;
     assert_eq!(ctl.ok(&["get", "fill/", "--prefix", "--keys-only"]).lines().count(), 20);
     assert!(member.is_running());
 }

@@ -1,10 +1,10 @@
 //! The tools' output on a terminal, in a pipe and as JSON, and the old names of renamed options.
 
-use crate::harness::{Cluster, CommandOutput, Member, TempDir, WAIT_TIMEOUT, quorate, tools};
+use crate::harness::{Cluster, CommandOutput, Member, TempDir, quorate, tools};
 use crate::keyspaces::{ctl, ok, tool};
+use quorate_test_support::wait;
 use serde_json::{Value, json};
 use std::process::Command;
-use std::time::Instant;
 
 /// The cells of the table that a command prints on a terminal, headers first.
 fn on_terminal(member: &Member, args: &str) -> Vec<Vec<String>> {
@@ -32,17 +32,17 @@ fn parse(text: &str) -> Value {
     text.parse().unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// Repeats `read` until its result is accepted, and returns that result.
+/// Repeats a command until its table is accepted, and returns that table.
 #[track_caller]
-fn eventually<T: std::fmt::Debug>(read: impl Fn() -> T, is_accepted: impl Fn(&T) -> bool) -> T {
-    let begun = Instant::now();
-    loop {
-        let result = read();
-        if is_accepted(&result) {
-            return result;
-        }
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{result:?}");
-    }
+fn wait_for_table(
+    member: &Member,
+    args: &str,
+    is_accepted: impl Fn(&Vec<Vec<String>>) -> bool,
+) -> Vec<Vec<String>> {
+    wait::until(args, || {
+        let table = on_terminal(member, args);
+        if is_accepted(&table) { Ok(table) } else { Err(format!("{table:?}")) }
+    })
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
 
     // Poll, because the keyspace `shop` is on member m3. The queried member knows its key count
     // only after m3 has reported it.
-    let list = eventually(|| on_terminal(first, "keyspace list"), |list| list[2][2] == "1");
+    let list = wait_for_table(first, "keyspace list", |list| list[2][2] == "1");
     assert_eq!(list[0].join(","), "NAME,STATE,KEYS,REVISION,SIZE,QUOTA,REPLICAS,CLUSTER ID,LIMITS");
     assert_eq!([&list[1][5], &list[1][6], &list[1][8]], ["none", "all", "none"]);
     assert_eq!([&list[2][5], &list[2][6], &list[2][8]], ["2.0 GiB", "1", "bytes-per-second=20MB"]);
@@ -81,10 +81,10 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
     cluster.members[2].kill();
     let first = &cluster.members[0];
     let is_lost = |list: &Vec<Vec<String>>| list.get(2).is_some_and(|row| row[1] == "no-replicas");
-    let list = eventually(|| on_terminal(first, "keyspace list"), is_lost);
+    let list = wait_for_table(first, "keyspace list", is_lost);
     assert_eq!(list[2][2..5], ["unknown"; 3]);
     let is_down = |rows: &Vec<Vec<String>>| rows.get(3).is_some_and(|row| row[4] == "unreachable");
-    let members = eventually(|| on_terminal(first, "keyspace members"), is_down);
+    let members = wait_for_table(first, "keyspace members", is_down);
     assert_eq!(members[0].join(","), "ID,NAME,ZONE,REPLICAS,STATE");
     assert!(run(first, "keyspace list shop").starts_with("shop, no-replicas, -, -, -, "));
     let top = terminal_text(first, "top --once --interval=10ms");

@@ -2,30 +2,16 @@
 //! binary are in tests/upgrade/.
 
 use crate::harness::{Cluster, Member, http_get};
-use crate::keyspaces::{ctl, ok, tool};
+use crate::keyspaces::{ctl, ok, tool, wait_for_output};
 use quorate_engine::types::version::QUORATE_VERSION;
 use serde_json::Value;
-use std::time::{Duration, Instant};
 
 fn status(member: &Member) -> Value {
     ok(member, &["upgrade", "status", "-w", "json"]).parse().expect("JSON")
 }
 
-#[track_caller]
-fn wait_for(member: &Member, args: &[&str], text: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let ran = ctl(member, args);
-        if ran.stdout.contains(text) || ran.stderr.contains(text) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{args:?} never says {text:?}: {ran:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 fn wait_for_status(member: &Member, text: &str) {
-    wait_for(member, &["upgrade", "status"], text);
+    wait_for_output(member, &["upgrade", "status"], text);
 }
 
 fn store_format(member: &Member) -> Option<u32> {
@@ -39,7 +25,7 @@ fn a_new_or_restored_cluster_has_the_newest_version() {
     let member = &cluster.members[0];
     wait_for_status(member, "Cluster version 5 (finalized).");
     member.wait_for_log(&["raised the cluster version"]);
-    wait_for(member, &["diagnose"], &format!("Releases: {QUORATE_VERSION} (m"));
+    wait_for_output(member, &["diagnose"], &format!("Releases: {QUORATE_VERSION} (m"));
     let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
     assert!(metrics.contains("\nquorate_cluster_version 5\n"));
     assert_eq!(metrics.matches(&format!("release=\"{QUORATE_VERSION}\"}} 5\n")).count(), 3);
@@ -70,7 +56,7 @@ fn a_held_version_rises_only_by_the_command_and_with_all_members() {
     ok(&cluster.members[0], &["put", "k", "v"]);
     cluster.members[2].kill();
     wait_for_status(&cluster.members[0], "still run an older release: m3.");
-    wait_for(&cluster.members[0], &["upgrade", "finalize"], "upgrade: m3 (not connected)");
+    wait_for_output(&cluster.members[0], &["upgrade", "finalize"], "upgrade: m3 (not connected)");
     assert!(cluster.members.iter().all(|member| store_format(member) == Some(4)));
 
     cluster.members[2].start();

@@ -3,17 +3,20 @@
 //! `QUORATE_TEST_SERVER=/path/to/etcd` runs the same tests against another server. Use it to
 //! confirm that the output and errors that the tests expect are really etcd's.
 
+use crate::process::{Process, Signal};
+use crate::wait::{self, Wait};
+use std::ffi::OsString;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+#[cfg(feature = "server")]
 use tonic::transport::{Channel, Endpoint};
 
-/// Timeout for waits that are expected to succeed, long enough for the slowest machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub use crate::wait::WAIT_TIMEOUT;
 
 /// A temporary directory that is removed on drop. If the test fails, it is kept for inspection.
 pub struct TempDir(pub PathBuf);
@@ -112,14 +115,17 @@ pub fn runtime() -> tokio::runtime::Runtime {
 
 /// Returns a gRPC channel to `host:port`. It connects on first use, and reconnects after the server
 /// was down.
+#[cfg(feature = "server")]
 pub fn channel(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("our own address");
     endpoint.connect_timeout(Duration::from_secs(2)).connect_lazy()
 }
 
-/// A member's launch configuration, and its process while it runs.
+/// A member's launch configuration, and its process while it runs. Dropping it kills the process.
 pub struct Member {
     pub binary: PathBuf,
+    /// A command that executes the binary, such as `nsenter` with its options. Usually empty.
+    pub wrapper: Vec<String>,
     pub name: String,
     pub client_port: u16,
     pub peer_port: u16,
@@ -130,7 +136,7 @@ pub struct Member {
     /// The complete environment of the process. `None` inherits that of the test process.
     pub env: Option<Vec<(&'static str, String)>>,
     pub args: Vec<String>,
-    child: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Member {
@@ -172,6 +178,7 @@ impl Member {
         args.extend(extra.iter().map(ToString::to_string));
         Member {
             binary: server_binary(),
+            wrapper: Vec::new(),
             log: dir.join(format!("{name}.log")),
             name: name.to_string(),
             client_port: client,
@@ -180,7 +187,7 @@ impl Member {
             files_max: None,
             env: None,
             args,
-            child: None,
+            process: None,
         }
     }
 
@@ -207,16 +214,9 @@ impl Member {
     }
     /// Waits up to `limit` for the process to exit. Returns `None` if it is still running.
     pub fn exits_within(&mut self, limit: Duration) -> Option<ExitStatus> {
-        let child = self.child.as_mut().expect("the member runs");
-        let begun = Instant::now();
-        while begun.elapsed() < limit {
-            if let Some(status) = child.try_wait().expect("the child can be waited for") {
-                self.child = None;
-                return Some(status);
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        None
+        let status = self.process.as_mut().expect("the member runs").exits_within(limit)?;
+        self.process = None;
+        Some(status)
     }
     /// Waits for the process to exit, and panics if that takes longer than `limit`.
     pub fn wait_for_exit(&mut self, limit: Duration) -> ExitStatus {
@@ -231,54 +231,43 @@ impl Member {
         Etcdctl { endpoints: self.client() }
     }
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.process.is_some()
     }
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the member runs").id()
+        self.process.as_ref().expect("the member runs").pid()
     }
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .expect("the log file opens");
-        // Run in the test's directory, so that files written to default paths end up there.
-        let folder = self.log.parent().expect("the log is in a folder");
+        assert!(self.process.is_none(), "{} runs already", self.name);
+
+        // Each wrapper replaces itself with the next program, so the process ID is the server's.
+        let mut words: Vec<OsString> = self.wrapper.iter().map(OsString::from).collect();
+        if let Some(max) = self.files_max {
+            let script = format!("ulimit -n {max} && exec \"$0\" \"$@\"");
+            words.extend(["sh", "-c", &script].map(OsString::from));
+        }
         let binary = std::fs::canonicalize(&self.binary).unwrap_or_else(|_| self.binary.clone());
-        let mut command = match self.files_max {
-            None => Command::new(&binary),
-            Some(max) => {
-                let mut shell = Command::new("sh");
-                shell.args(["-c", &format!("ulimit -n {max} && exec \"$0\" \"$@\"")]);
-                shell.arg(&binary);
-                shell
-            }
-        };
+        words.push(binary.into());
+
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).args(&self.args);
         if let Some(env) = &self.env {
             command.env_clear().envs(env.iter().map(|(name, value)| (name, value)));
         }
-        let child = command
-            .args(&self.args)
-            .current_dir(folder)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the server binary starts");
-        self.child = Some(child);
+
+        // Run in the test's directory, so that files written to default paths end up there.
+        command.current_dir(self.log.parent().expect("the log is in a folder"));
+        self.process = Some(Process::spawn_logged(&mut command, &self.log));
     }
     /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process = None;
+    }
+    pub fn signal(&self, signal: Signal) {
+        self.process.as_ref().expect("the member runs").signal(signal);
     }
     /// Sends SIGTERM without waiting for the process to exit.
     pub fn send_sigterm(&self) {
-        let sent = Command::new("kill").arg("-TERM").arg(self.pid().to_string()).status();
-        assert!(sent.is_ok_and(|s| s.success()), "the signal was not sent");
+        self.signal(Signal::TERM);
     }
     /// Sends SIGTERM and waits. Returns the exit status and how long the shutdown took.
     pub fn terminate(&mut self) -> (ExitStatus, Duration) {
@@ -290,28 +279,18 @@ impl Member {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
     /// Waits until one line of the member's log output contains all of `parts`.
+    #[track_caller]
     pub fn wait_for_log(&self, parts: &[&str]) {
-        let begun = Instant::now();
         let is_it = |line: &str| parts.iter().all(|part| line.contains(part));
-        while !self.log_text().lines().any(is_it) {
-            assert!(
-                begun.elapsed() < WAIT_TIMEOUT,
-                "no line with {parts:?} in\n{}",
-                self.log_text()
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait::until(&format!("a line with {parts:?}"), || {
+            let log = self.log_text();
+            wait::require(log.lines().any(is_it), || log)
+        });
     }
     /// Waits until the member serves linearizable reads, as reported by `/health`.
     pub fn wait_until_serving(&self) {
         wait_serving(&self.client(), WAIT_TIMEOUT)
             .unwrap_or_else(|text| panic!("{}: {text}\n{}", self.name, self.log_text()));
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 
@@ -379,16 +358,10 @@ impl Cluster {
 
 /// Waits until `/health` answers 200.
 pub fn wait_serving(address: &str, limit: Duration) -> Result<(), String> {
-    let begun = Instant::now();
-    loop {
-        match http_get(address, "/health") {
-            Ok((200, _)) => return Ok(()),
-            other if begun.elapsed() > limit => {
-                return Err(format!("{address} does not serve: {other:?}"));
-            }
-            _ => std::thread::sleep(Duration::from_millis(20)),
-        }
-    }
+    Wait::within(limit).every_ms(20).try_until(|| match http_get(address, "/health") {
+        Ok((200, _)) => Ok(()),
+        other => Err(format!("{address} does not serve: {other:?}")),
+    })
 }
 
 pub fn http_get(address: &str, path: &str) -> Result<(u16, String), String> {
@@ -462,7 +435,7 @@ pub fn etcd_server() -> PathBuf {
 }
 
 /// Returns the etcdctl to run: `QUORATE_ETCDCTL` if set, otherwise the one on the `PATH`.
-fn etcdctl_binary() -> std::ffi::OsString {
+fn etcdctl_binary() -> OsString {
     std::env::var_os("QUORATE_ETCDCTL").unwrap_or_else(|| "etcdctl".into())
 }
 

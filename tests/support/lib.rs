@@ -6,11 +6,13 @@
     reason = "these helpers run real processes on real files and sockets"
 )]
 
+#[cfg(feature = "ca")]
 pub mod ca;
 #[cfg(feature = "server")]
 pub mod grpc;
-#[cfg(feature = "server")]
 pub mod harness;
 #[cfg(feature = "server")]
 pub mod pki;
 pub mod ports;
+pub mod process;
+pub mod wait;

@@ -107,7 +107,7 @@ async fn a_refused_request_leaves_the_member_running_until_it_is_dropped() {
         assert_eq!(node.add_learner(url).await, Err(Error::BadMemberUrls.into()), "{url}");
     }
     let mut keys = 0;
-    let full = eventually("the quota is reached", async || {
+    let full = WAIT.until_async("the quota is reached", async || {
         keys += 1;
         write(&keys.to_string(), 90_000).await.err()
     });
@@ -116,7 +116,7 @@ async fn a_refused_request_leaves_the_member_running_until_it_is_dropped() {
     drop(node);
     config.quota_bytes = None;
     let restart = async || Node::<Shard>::start(config.clone()).await.ok();
-    let node = eventually("the dropped member has released its directory", restart).await;
+    let node = WAIT.until_async("the dropped member has released its directory", restart).await;
     let root = group(&node, "default").await;
     put(&root, "more", "value").await;
     assert_eq!(get(&root, "1").await.unwrap().len(), 90_000);
@@ -182,7 +182,7 @@ async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
         settle(async || node.propose(put_command(key, &"x".repeat(90_000))).await).await
     };
     let mut keys = 0;
-    let full = eventually("the quota is reached", async || {
+    let full = WAIT.until_async("the quota is reached", async || {
         keys += 1;
         write(&keys.to_string()).await.err()
     });
@@ -192,7 +192,7 @@ async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
         let delete = async || node.propose(Command::Delete { key: key.to_string() }).await;
         settle(delete).await.unwrap();
     }
-    eventually("the freed space is usable", async || write("again").await.ok()).await;
+    WAIT.until_async("the freed space is usable", async || write("again").await.ok()).await;
     stop_all([node]).await;
 }
 

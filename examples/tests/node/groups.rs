@@ -38,7 +38,8 @@ async fn a_placed_group_is_served_by_its_hosts_and_named_by_the_others() {
 
     // Remove a member that hosts the group. Its replica moves to the only member that had none.
     let _ = settle(async || off[0].remove_member(on[0].id()).await).await;
-    let moved = eventually("the replica has moved", async || off[0].group("placed").await.ok());
+    let moved =
+        WAIT.until_async("the replica has moved", async || off[0].group("placed").await.ok());
     assert_eq!(get(&moved.await, "key").await.unwrap(), "value");
     assert!(on[0].exited().await.is_err());
     stop_all([on[1].clone(), off[0].clone()]).await;
@@ -62,12 +63,12 @@ async fn an_evicted_group_is_loaded_and_a_deleted_one_is_gone() {
     // Check that every kind of request reloads an evicted group, and that holding a `Group` handle
     // does not prevent eviction.
     let old = group(&node, "a").await;
-    let is_evicted = async || (!is_loaded(&config.data_dir, old.id())).then_some(());
-    eventually("the group is evicted", is_evicted).await;
+    let is_evicted = async || !is_loaded(&config.data_dir, old.id());
+    WAIT.until_async("the group is evicted", is_evicted).await;
     put(&old, "key", "value").await;
-    eventually("the group is evicted", is_evicted).await;
+    WAIT.until_async("the group is evicted", is_evicted).await;
     assert_eq!(get(&old, "key").await.unwrap(), "value");
-    eventually("the group is evicted", is_evicted).await;
+    WAIT.until_async("the group is evicted", is_evicted).await;
     assert_eq!(group(&node, "a").await.stale_read().await.unwrap().len(), 1);
 
     node.delete_group("a").await.unwrap();
@@ -89,7 +90,7 @@ async fn a_blocked_apply_does_not_stop_the_other_groups() {
         assert_eq!(get(&group(&node, name).await, SLOW).await, None);
     }
     let (slow, other) = (group(&node, "slow").await, &group(&node, "other").await);
-    eventually("the group serves stale reads", async || slow.stale_read().await.ok()).await;
+    WAIT.until_async("the group serves stale reads", async || slow.stale_read().await.ok()).await;
     let gate = crate::machine::GATE.lock().await;
     let meanwhile = async {
         // Long enough for a checkpoint to become due.

@@ -56,12 +56,13 @@ async fn the_snippets_run() {
     assert_eq!(get(&group(&node, "orders").await, "key").await.unwrap(), "order");
 
     let mut config = dir.config("new", &new_url, &urls);
-    let join = eventually("the learner is added", async || Node::start(config.clone()).await.ok());
+    let join =
+        WAIT.until_async("the learner is added", async || Node::start(config.clone()).await.ok());
     let (added, new) = tokio::join!(add_member(&node, &new_url), join);
     added.unwrap();
     let is_promoted =
         async || node.members().await.ok()?.iter().all(|it| !it.is_learner).then_some(());
-    eventually("the learner is promoted", is_promoted).await;
+    WAIT.until_async("the learner is promoted", is_promoted).await;
     stop_all([node, new]).await;
 
     give_values(&mut config);

@@ -6,7 +6,6 @@ pub use crate::temporary::*;
 use quorate_dst::Machine;
 use quorate_engine::{Config, Group, Node, RequestError};
 use std::fmt::Debug;
-use std::time::Instant;
 
 pub async fn start(config: &Config) -> Node<Shard> {
     Node::start(config.clone()).await.unwrap()
@@ -23,7 +22,7 @@ pub async fn start_all_of<M: Machine>(configs: &[Config]) -> Vec<Node<M>> {
         nodes.push(Node::start(config.clone()).await.unwrap());
     }
     for node in &nodes {
-        eventually("all members have started", async || {
+        WAIT.until_async("all members have started", async || {
             node.members().await.ok()?.iter().all(|it| !it.name.is_empty()).then_some(())
         })
         .await;
@@ -38,25 +37,15 @@ pub async fn stop_all<M: Machine>(nodes: impl IntoIterator<Item = Node<M>>) {
     }
 }
 
-/// Polls `check` until it returns a value.
-pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(value) = check().await {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
 /// Repeats an idempotent request while it fails transiently, and returns its final result.
 pub async fn settle<T: Debug>(
     mut request: impl AsyncFnMut() -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
     let is_final = |it: &Result<T, RequestError>| !it.as_ref().is_err_and(|it| it.is_transient());
-    eventually("a request gets a final answer", async || Some(request().await).filter(is_final))
-        .await
+    WAIT.until_async("a request gets a final answer", async || {
+        Some(request().await).filter(is_final)
+    })
+    .await
 }
 
 pub async fn group(node: &Node<Shard>, name: &str) -> Group<Shard> {

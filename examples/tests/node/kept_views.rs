@@ -1,6 +1,6 @@
 //! A process that keeps a `MemoryView`, while its group is evicted and then written through another.
 
-use crate::own_stores::{start_processes, until};
+use crate::own_stores::{WAIT, start_processes};
 use crate::queue::v1::{Command, Queue};
 use crate::tally::ARGUMENTS;
 use quorate_engine::{Config, InMemory, Node, RequestError};
@@ -39,7 +39,7 @@ fn a_kept_view_is_current_or_says_that_it_is_not() {
     let it = start_processes();
     assert_eq!(it.ask(0, "create"), "ok");
     let (mut before, mut pause) = (it.ask(1, "keep"), Duration::from_millis(100));
-    until("an eviction has left the view behind", || {
+    WAIT.until("an eviction has left the view behind", || {
         std::thread::sleep(pause);
         pause *= 2;
         assert_eq!(it.ask(0, "push"), "ok");

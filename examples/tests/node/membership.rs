@@ -121,9 +121,9 @@ async fn leadership_moves_on_request_and_only_stale_reads_survive_the_quorum() {
     let configs = dir.configs(&urls);
     let nodes = start_all(&configs).await;
     for (from, to) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-        eventually("the target leads", async || {
+        WAIT.until_async("the target leads", async || {
             let _ = from.transfer_leadership(to.id()).await;
-            (from.leader() == Some(to.id()) && to.leader() == Some(to.id())).then_some(())
+            from.leader() == Some(to.id()) && to.leader() == Some(to.id())
         })
         .await;
     }

@@ -50,12 +50,12 @@ async fn a_backup_restores_a_cluster_and_a_wrong_file_changes_nothing() {
     settle(async || nodes[0].create_group("other").await).await.unwrap();
     add(nodes[0].default_group(), 1).await;
     add(&settle(async || nodes[1].group("other").await).await.unwrap(), 2).await;
-    eventually("the directory is found missing", async || {
+    WAIT.until_async("the directory is found missing", async || {
         let error = nodes[2].backup(dir.0.join("missing/backup")).await.unwrap_err().to_string();
         error.contains("missing: ").then_some(())
     })
     .await;
-    eventually("a backup is saved", async || nodes[2].backup(&backup).await.ok()).await;
+    WAIT.until_async("a backup is saved", async || nodes[2].backup(&backup).await.ok()).await;
     add(nodes[0].default_group(), 3).await;
     let old_cluster = nodes[0].cluster_id();
     stop_all(nodes).await;
@@ -106,7 +106,7 @@ async fn groups_on_other_members_are_named_and_restored_from_their_backups() {
         if nodes[0].id() == host { (&nodes[0], &nodes[1]) } else { (&nodes[1], &nodes[0]) };
     add(&settle(async || host.group("placed").await).await.unwrap(), 1).await;
     let (with, without) = (dir.0.join("with"), dir.0.join("without"));
-    eventually("a backup is saved", async || host.backup(&with).await.ok()).await;
+    WAIT.until_async("a backup is saved", async || host.backup(&with).await.ok()).await;
     add(other.default_group(), 2).await;
     let refused = other.backup(&without).await;
     assert!(matches!(&refused, Err(BackupError::Incomplete { groups }) if groups == &["placed"]));
@@ -146,20 +146,21 @@ async fn a_survivor_becomes_a_cluster_and_its_learners_are_promoted() {
     for (name, url) in ["c", "d"].into_iter().zip(&urls[2..]) {
         nodes.push(Node::start(dir.config(name, url, &urls[..1])).await.unwrap());
     }
-    eventually("both learners are voters", async || {
+    WAIT.until_async("both learners are voters", async || {
         let members = nodes[0].members().await.ok()?;
         (members.iter().filter(|member| !member.is_learner).count() == 3).then_some(())
     })
     .await;
     assert_eq!(numbers(&nodes[2], "other").await, [1]);
 
-    let status = eventually("a leader's followers have caught up", async || {
-        let leader = nodes.iter().find(|node| node.leader() == Some(node.id()))?;
-        let status = leader.status().await.ok()?;
-        let lags: Vec<u64> = status.groups[0].peers.iter().map(|peer| peer.lag).collect();
-        (lags == [0, 0]).then_some(status)
-    })
-    .await;
+    let status = WAIT
+        .until_async("a leader's followers have caught up", async || {
+            let leader = nodes.iter().find(|node| node.leader() == Some(node.id()))?;
+            let status = leader.status().await.ok()?;
+            let lags: Vec<u64> = status.groups[0].peers.iter().map(|peer| peer.lag).collect();
+            (lags == [0, 0]).then_some(status)
+        })
+        .await;
     assert_eq!(Vec::from_iter(status.groups.iter().map(|it| &it.name)), ["default", "other"]);
     assert_eq!(Vec::from_iter(status.peers.into_values()), [true, true]);
     let metrics = nodes[2].metrics().await.unwrap();

@@ -97,10 +97,9 @@ async fn replicas_follow_pins_and_zones() {
         );
     }
     settle(async || node.pin_group("placed", &ids[..2]).await).await.unwrap();
-    eventually("the replica has left", async || kept.is_detached().then_some(())).await;
+    WAIT.until_async("the replica has left", async || kept.is_detached()).await;
     assert_eq!(hosts(node).await, ids[..2]);
     settle(async || node.set_replicas("placed", 2).await).await.unwrap();
-    eventually("both zones have one", async || hosts(node).await.contains(&ids[2]).then_some(()))
-        .await;
+    WAIT.until_async("both zones have one", async || hosts(node).await.contains(&ids[2])).await;
     stop_all(nodes).await;
 }

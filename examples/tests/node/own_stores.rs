@@ -2,21 +2,23 @@
 
 use crate::service::Service;
 use crate::tally;
-use crate::temporary::{PATIENCE, POLL_INTERVAL};
 use quorate_requires::requires;
+use quorate_test_support::wait::Wait;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 const ALL: [usize; 3] = [0, 1, 2];
+/// Polls often, because some conditions make progress by writing once in each poll.
+pub const WAIT: Wait = crate::temporary::WAIT.every_ms(10);
 const DAY_MS: u64 = 86_400_000;
 
 /// Starts three processes that run the calling test up to here, and creates the groups.
 fn start(groups: &[&str]) -> Service {
     tally::run_if_member();
     let service = start_processes();
-    until("the cluster takes writes", || service.ask(0, "add default 0") == "0");
+    WAIT.until("the cluster takes writes", || service.ask(0, "add default 0") == "0");
     groups.iter().for_each(|name| assert_eq!(service.ask(0, &format!("create {name}")), "ok"));
     service
 }
@@ -39,15 +41,6 @@ pub fn start_processes() -> Service {
         }
         command
     })
-}
-
-#[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(POLL_INTERVAL / 5);
-    }
 }
 
 impl Service {
@@ -74,7 +67,7 @@ impl Service {
 
     #[track_caller]
     fn await_log(&self, members: &[usize], text: &str) {
-        until(text, || members.iter().any(|member| self.log(*member).contains(text)));
+        WAIT.until(text, || members.iter().any(|member| self.log(*member).contains(text)));
     }
 
     #[track_caller]
@@ -90,7 +83,7 @@ impl Service {
             let syncs = || self.log(0).matches("synced default").count();
             let before = syncs();
             self.number(0, "add default 0");
-            until("a checkpoint has begun", || syncs() > before);
+            WAIT.until("a checkpoint has begun", || syncs() > before);
         }
     }
 
@@ -139,7 +132,7 @@ fn a_time_that_has_jumped_can_be_reset() {
     it.restart(&ALL);
     assert_eq!(it.days_off(0, "a"), 365);
     it.await_log(&[0], "`Node::reset_time`");
-    until("the time is reset", || it.ask(1, "reset-time") == "ok");
+    WAIT.until("the time is reset", || it.ask(1, "reset-time") == "ok");
     assert_eq!(it.days_off(1, "a"), 0);
     it.restart(&ALL);
     assert_eq!(ALL.map(|member| it.days_off(member, "a") + it.days_off(member, "default")), [0; 3]);
@@ -155,7 +148,7 @@ fn a_store_is_opened_with_its_version_after_a_kill_around_a_migration() {
     assert_eq!(ALL.map(|member| it.number(member, "get default")), [0; 3]);
     let stops = [(1, "before-commit"), (2, "after-commit")];
     stops.iter().for_each(|(member, stop)| it.set(&[*member], stop));
-    until("the version is active", || it.ask(0, "activate") == "ok");
+    WAIT.until("the version is active", || it.ask(0, "activate") == "ok");
     for (member, stop) in stops {
         it.await_log(&[member], stop);
         it.kill(member);
@@ -191,7 +184,9 @@ fn a_foreign_store_is_refused_with_the_cause() {
             .iter()
             .for_each(|name| _ = fs::copy(file(member, group, name), file(0, 2, name)).unwrap());
         it.spawn(0);
-        until("the start ends", || it.has_exited(0) || it.log(0).contains("started the member"));
+        WAIT.until("the start ends", || {
+            it.has_exited(0) || it.log(0).contains("started the member")
+        });
         assert!(it.log(0).contains(&cause), "{}", it.log(0));
         names
             .iter()
@@ -212,23 +207,23 @@ fn a_store_that_differs_is_named_and_is_not_copied() {
     it.number(1, "get default");
     it.set(&[1], "miscounts");
     it.number(1, "add a 1");
-    until("a leader names it", || {
+    WAIT.until("a leader names it", || {
         ALL.iter().any(|member| it.ask(*member, "diverged") == it.ask(1, "id"))
     });
-    until("a metric counts it", || it.total("groups_diverged") > 0);
+    WAIT.until("a metric counts it", || it.total("groups_diverged") > 0);
     assert!(it.total("own_store_bytes") > 0);
-    until("the member knows", || it.ask(1, "diverged") == it.ask(1, "id"));
+    WAIT.until("the member knows", || it.ask(1, "diverged") == it.ask(1, "id"));
     let backup = it.ask(1, &format!("backup {}", it.dir.0.join("backup").display()));
     assert!(backup.contains("differs from the others"), "{backup}");
     let id = it.ask(1, "id");
-    until("it refuses reads", || it.ask(1, "get a").contains("differs"));
+    WAIT.until("it refuses reads", || it.ask(1, "get a").contains("differs"));
     assert!(it.ask(1, "add a 1").contains("differs"));
     assert_eq!(it.number(1, "get default"), 0);
     // While the others hang, it has no hashes to compare, and so keeps a leadership.
     it.set(&[0, 2], "apply-a");
     assert_eq!(it.ask(0, "begin-add a"), "ok");
     it.add_member();
-    until("it refuses a snapshot", || {
+    WAIT.until("it refuses a snapshot", || {
         [0, 2].into_iter().for_each(|member| _ = it.ask(member, &format!("lead a {id}")));
         it.log(1).contains("this replica differs")
     });
@@ -242,13 +237,13 @@ fn a_store_that_differs_stays_refused_until_it_matches() {
     let reads = ["stale", "get a"];
     it.set(&[1], "other-hash");
     let sums = ["add default 1", "add a 1"].map(|line| it.ask(0, line));
-    until("it refuses reads", || reads.iter().all(|line| it.ask(1, line).contains("differs")));
+    WAIT.until("it refuses reads", || reads.iter().all(|line| it.ask(1, line).contains("differs")));
     ALL.into_iter().for_each(|member| it.kill(member));
     it.clear(&[1], "other-hash");
     it.spawn(1);
     assert!(it.ask(1, "stale").contains("differs"));
     it.restart(&[0, 2]);
-    until("it serves again", || reads.map(|line| it.ask(1, line)) == sums);
+    WAIT.until("it serves again", || reads.map(|line| it.ask(1, line)) == sums);
     assert!(!it.dir.0.join("1/member/diverged-groups").exists());
 }
 
@@ -261,7 +256,7 @@ fn neither_of_two_stores_that_differ_is_copied_until_one_is_removed() {
     let ([right, wrong, new], ids) = (members, members.map(|member| it.ask(member, "id")));
     it.set(&[wrong], "miscounts");
     let sum = it.ask(right, "add a 1");
-    until("the difference is seen", || it.total("groups_diverged") > 0);
+    WAIT.until("the difference is seen", || it.total("groups_diverged") > 0);
     it.clear(&[wrong], "miscounts");
     assert_eq!(it.ask(0, &format!("pin a {}", ids.join(" "))), "ok");
     for (from, to) in [(right, &ids[1]), (wrong, &ids[0])] {
@@ -270,9 +265,11 @@ fn neither_of_two_stores_that_differ_is_copied_until_one_is_removed() {
         assert_eq!(it.number(new, "applied a"), 0);
     }
     assert_eq!(it.ask(0, &format!("pin a {}", ids[0])), "ok");
-    until("the wrong store has gone", || it.number(wrong, "applied a") == 0);
+    WAIT.until("the wrong store has gone", || it.number(wrong, "applied a") == 0);
     assert_eq!(it.ask(0, &format!("pin a {}", ids.join(" "))), "ok");
-    until("all have the right one", || ALL.iter().all(|member| it.ask(*member, "get a") == sum));
+    WAIT.until("all have the right one", || {
+        ALL.iter().all(|member| it.ask(*member, "get a") == sum)
+    });
 }
 
 #[test]
@@ -286,7 +283,7 @@ fn the_status_shows_a_snapshot_before_its_checkpoint() {
     it.number(0, "add default 1");
     it.await_log(&[3], "at sync-default");
     it.clear(&ALL, "snapshot-fails-a");
-    until("the status has it", || it.number(3, "applied a") > 0);
+    WAIT.until("the status has it", || it.number(3, "applied a") > 0);
 }
 
 #[test]
@@ -320,7 +317,7 @@ fn a_store_that_is_slow_to_close_or_to_open_holds_up_no_other_group() {
     assert!(it.number(0, "add b 1") >= 2);
     it.clear(&[0], "close-a");
     let stores = || fs::read_dir(it.dir.0.join("0/member/state")).unwrap().count();
-    until("the store is deleted", || it.number(0, "add b 1") > 0 && stores() == 2);
+    WAIT.until("the store is deleted", || it.number(0, "add b 1") > 0 && stores() == 2);
 
     // The new member can serve the default group before it gets a snapshot of the other.
     it.set(&ALL, "snapshot-fails-b");
@@ -406,7 +403,7 @@ fn a_group_that_meets_damage_before_its_sync_is_repaired() {
     assert_eq!(it.number(1, &once), 1);
     it.await_log(&[0], "damaged");
     names[..6].iter().for_each(|name| it.clear(&[0], &format!("sync-{name}")));
-    until("the group is repaired", || it.ask(0, &once) == "1");
+    WAIT.until("the group is repaired", || it.ask(0, &once) == "1");
     it.await_checkpoint();
     it.restart(&[0]);
     assert_eq!(it.number(0, &once), 1);
@@ -417,7 +414,7 @@ fn a_promotion_is_reported_once_every_group_has_it() {
     let mut it = start(&["a", "b", "c", "d"]);
     let before = ALL.map(|member| it.log(member).len());
     it.add_member();
-    until("the member is a voter", || {
+    WAIT.until("the member is a voter", || {
         let counts = it.ask(0, "voters");
         assert_ne!(counts, "4 3");
         counts == "4 4"
@@ -454,7 +451,7 @@ fn the_log_of_a_quiet_group_stays_for_its_retention() {
     it.restart(&[1]);
     it.number(1, &format!("once a {} 1", it.number(1, "open a")));
     let is_trimmed = || it.ask(1, "first a").contains("no longer has");
-    until("the brief log is trimmed", || it.number(0, "add default 1") > 0 && is_trimmed());
+    WAIT.until("the brief log is trimmed", || it.number(0, "add default 1") > 0 && is_trimmed());
     assert_eq!(it.number(0, "first a"), it.number(0, "last a"));
 }
 

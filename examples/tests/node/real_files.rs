@@ -1,6 +1,6 @@
 //! Tests a store that opens its own files.
 
-use crate::harness::{TempDir, eventually, free_url, settle, start_all_of, stop_all};
+use crate::harness::{TempDir, WAIT, free_url, settle, start_all_of, stop_all};
 use quorate_dst::{Fault, Simulation, Workload};
 use quorate_engine::{
     Context, InStore, LogIndex, Node, OpenContext, Records, Restorer, StoreDir, StoreError,
@@ -109,7 +109,7 @@ async fn a_member_replays_up_to_its_store_without_a_quorum() {
         stop_all([leader]).await;
         (status.last > status.committed).then(|| (configs[at].clone(), status.committed.0))
     };
-    let (config, committed) = eventually("an entry is not committed", append).await;
+    let (config, committed) = WAIT.until_async("an entry is not committed", append).await;
 
     // A store gets that far if a crash loses only the record of the commit.
     let file = find_counter(config.data_dir.clone()).unwrap();
@@ -117,6 +117,6 @@ async fn a_member_replays_up_to_its_store_without_a_quorum() {
     let node = Node::<InStore<Counter>>::start(config).await.unwrap();
     let is_replayed =
         async || (node.status().await.ok()?.groups[0].applied.0 > committed).then_some(());
-    eventually("the entry is replayed", is_replayed).await;
+    WAIT.until_async("the entry is replayed", is_replayed).await;
     stop_all([node]).await;
 }

@@ -1,10 +1,10 @@
 //! An example that runs as real processes.
 
-use crate::temporary::{PATIENCE, POLL_INTERVAL, TempDir, free_address, free_url};
+use crate::temporary::{PATIENCE, POLL_INTERVAL, TempDir, WAIT, free_address, free_url};
+use quorate_test_support::process::Process;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command};
-use std::time::Instant;
+use std::process::Command;
 
 /// Returns the command that runs a member with these arguments.
 type Launch = Box<dyn Fn(&[String]) -> Command>;
@@ -13,7 +13,8 @@ pub struct Service {
     launch: Launch,
     pub addresses: Vec<SocketAddr>,
     urls: Vec<String>,
-    children: Vec<Option<Child>>,
+    /// Declared before `dir`, so that the processes end before their files are removed.
+    processes: Vec<Option<Process>>,
     pub dir: TempDir,
 }
 
@@ -29,8 +30,9 @@ impl Service {
     pub fn start_with(name: &str, launch: impl Fn(&[String]) -> Command + 'static) -> Service {
         let (addresses, urls) =
             ([(); 3].map(|()| free_address()).into(), [(); 3].map(|()| free_url()).into());
-        let (children, dir) = (vec![None, None, None], TempDir::new(name));
-        let mut service = Service { launch: Box::new(launch), addresses, urls, children, dir };
+        let processes = vec![None, None, None];
+        let dir = TempDir::new(name);
+        let mut service = Service { launch: Box::new(launch), addresses, urls, processes, dir };
         (0..3).for_each(|member| service.spawn(member));
         service
     }
@@ -38,19 +40,16 @@ impl Service {
     pub fn spawn(&mut self, member: usize) {
         let dir = self.dir.0.join(member.to_string()).display().to_string();
         let own = [dir, self.addresses[member].to_string(), self.urls[member].clone()];
-        self.children[member] =
-            Some((self.launch)(&[&own, &self.urls[..3]].concat()).spawn().unwrap());
+        let mut command = (self.launch)(&[&own, &self.urls[..3]].concat());
+        self.processes[member] = Some(Process::spawn(&mut command));
     }
 
     pub fn has_exited(&mut self, member: usize) -> bool {
-        self.children[member].as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
+        self.processes[member].as_mut().is_none_or(|process| process.exit_status().is_some())
     }
 
     pub fn kill(&mut self, member: usize) {
-        if let Some(mut child) = self.children[member].take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
+        self.processes[member] = None;
     }
 
     /// Adds a member with the request `add-member`, starts it, and returns its number.
@@ -60,7 +59,7 @@ impl Service {
         assert!(!reply.starts_with("error"), "{reply}");
         self.urls.push(url);
         self.addresses.push(free_address());
-        self.children.push(None);
+        self.processes.push(None);
         // An operator takes a while.
         std::thread::sleep(30 * POLL_INTERVAL);
         self.spawn(member);
@@ -70,7 +69,7 @@ impl Service {
     /// Returns the most memory that the member has used, if the system says.
     #[allow(dead_code, reason = "only the test of the SQLite example reports it")]
     pub fn peak_memory(&self, member: usize) -> Option<String> {
-        let status = format!("/proc/{}/status", self.children[member].as_ref()?.id());
+        let status = format!("/proc/{}/status", self.processes[member].as_ref()?.pid());
         let status = std::fs::read_to_string(status).ok()?;
         status.lines().find_map(|line| Some(line.strip_prefix("VmHWM:")?.trim().to_owned()))
     }
@@ -86,24 +85,14 @@ impl Service {
     /// Sends a command line to a member and returns the reply. Retries while the member is starting
     /// or has no leader.
     pub fn ask(&self, member: usize, line: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
         let is_transient = |reply: &str| {
             ["timed out", "leader", "caught up", "too few members"]
                 .iter()
                 .any(|cause| reply.contains(cause))
         };
-        loop {
-            match self.send(member, line) {
-                Ok(reply) if !is_transient(&reply) => return reply,
-                failed => assert!(Instant::now() < deadline, "{line}: {failed:?}"),
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-}
-
-impl Drop for Service {
-    fn drop(&mut self) {
-        (0..self.children.len()).for_each(|member| self.kill(member));
+        WAIT.until(line, || match self.send(member, line) {
+            Ok(reply) if !is_transient(&reply) => Ok(reply),
+            failed => Err(format!("{failed:?}")),
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Temporary directories and free addresses.
 
 use quorate_engine::Config;
+use quorate_test_support::wait::Wait;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 /// How long a test waits for a condition. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const WAIT: Wait = Wait::within(PATIENCE).every_ms(50);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a free loopback address. On Linux, each call returns a different IP address, so that no

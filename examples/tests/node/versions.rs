@@ -38,8 +38,8 @@ async fn members_can_be_rolled_back_until_the_version_is_activated() {
         async |node: &Node<New>| settle(async || node.propose(v2::Command::Cancel(1)).await).await;
     assert_eq!(cancel(&new[0]).await, Err(RequestError::VersionNotActive { needed: 2, active: 1 }));
     let expected = format!("{} supports only version 1", urls[2]);
-    eventually("all members answer", async || {
-        new[0].activate_version(2).await.unwrap_err().to_string().ends_with(&expected).then_some(())
+    WAIT.until_async("all members answer", async || {
+        new[0].activate_version(2).await.unwrap_err().to_string().ends_with(&expected)
     })
     .await;
 
@@ -53,7 +53,7 @@ async fn members_can_be_rolled_back_until_the_version_is_activated() {
     assert!(refused.to_string().contains(&format!("{} does not answer", urls[2])), "{refused}");
 
     new.push(start_new(&configs[2]).await);
-    eventually("the version is active", async || {
+    WAIT.until_async("the version is active", async || {
         upgrade(&new[0]).await.ok()?;
         (new[0].versions().await.ok()?.active == 2).then_some(())
     })
@@ -145,7 +145,7 @@ async fn a_leader_says_that_it_cannot_decode_a_command() {
     let configs = dir.configs(&urls);
     let (old, other) =
         (Node::<Old>::start(configs[0].clone()).await.unwrap(), start(&configs[1]).await);
-    eventually("the old binary leads", async || {
+    WAIT.until_async("the old binary leads", async || {
         _ = other.default_group().transfer_leadership(old.id()).await;
         (other.leader() == Some(old.id())).then_some(())
     })

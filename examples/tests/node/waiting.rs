@@ -72,7 +72,7 @@ async fn a_session_applies_a_command_once_through_any_member_until_it_expires() 
     // No client sends anything, so only the leader's timer can advance the time.
     let brief = open_session(a, Duration::from_secs(1)).await;
     let opened_ms = settle(async || a.read_indexed().await).await.unwrap().time_ms();
-    eventually("the session expires", async || {
+    WAIT.until_async("the session expires", async || {
         (a.stale_read_indexed().await.ok()?.time_ms() > opened_ms).then_some(())
     })
     .await;
@@ -143,11 +143,11 @@ async fn a_kept_view_says_when_it_is_detached_and_the_retained_log_has_a_size() 
     }
     let kept = settle(async || jobs.read().await).await.unwrap();
     assert!(!node.stale_read().await.unwrap().is_detached());
-    eventually("the group is evicted", async || kept.is_detached().then_some(())).await;
+    WAIT.until_async("the group is evicted", async || kept.is_detached()).await;
     let last = kept.read_indexed(|_, index| index.0);
     let is_trimmed =
         async || (node.status().await.ok()?.groups[1].trimmed.0 >= last - 5).then_some(());
-    eventually("the log is trimmed", is_trimmed).await;
+    WAIT.until_async("the log is trimmed", is_trimmed).await;
     assert_eq!(jobs.commands_after(LogIndex(last - 3)).next().await.unwrap().1, job);
     stop_all([node]).await;
 }

@@ -125,11 +125,8 @@ fn a_member_that_dies_during_its_snapshot_does_not_make_the_senders_wal_grow() {
             stores.into_iter().flatten().flatten().flat_map(|it| it.path().join(name).metadata());
         files.map(|file| file.len()).max().unwrap_or(0)
     };
-    let deadline = Instant::now() + temporary::PATIENCE;
-    while largest(joined, "documents.db") < 1 << 20 {
-        assert!(Instant::now() < deadline, "no snapshot arrives");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    let has_begun = || largest(joined, "documents.db") >= 1 << 20;
+    temporary::WAIT.every_ms(1).until("a snapshot arrives", has_begun);
     service.kill(joined);
     for number in 32..32 + 2 * (sqlite::WAL_BYTES_MAX >> 20) {
         put(&service, number);

@@ -6,12 +6,14 @@ use super::setting_forms::{Input, forms};
 use super::{Etcd, Outcome, Trial, compare};
 use crate::harness::{TempDir, free_port, http, http_get, server_binary};
 use quorate_requires::requires;
+use quorate_test_support::process::Process;
+use quorate_test_support::wait::Wait;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 /// A member that neither serves nor exits within this time is treated as having rejected its
 /// configuration.
@@ -47,15 +49,6 @@ fn the_server_reads_its_configuration_as_etcd_does() {
             quorate: run(&server_binary(), input, &ports),
         }
     });
-}
-
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn run(server: &Path, input: &Input, ports: &[(&str, u16); 3]) -> Outcome {
@@ -106,24 +99,28 @@ fn start(
         }
         None => drop(command.args(base.map(|(name, value)| fill(&format!("--{name}={value}"))))),
     }
-    let log = std::fs::File::create(dir.join("log")).expect("created");
     command.args(input.args.iter().map(|arg| raw(arg))).env_clear();
     command.envs(input.env.iter().map(|(name, value)| (name, raw(value))));
-    command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    let mut process = Process(command.spawn().expect("the server runs"));
-    let (client, begun) = (fill("{client}"), Instant::now());
-    while !matches!(http_get(&client, "/health"), Ok((200, _))) {
-        let status = process.0.try_wait().expect("it is our child");
-        if status.is_some() || begun.elapsed() > START_MAX {
-            let log = std::fs::read(dir.join("log")).unwrap_or_default();
-            let log = String::from_utf8_lossy(&log);
-            assert!(!log.contains("panicked at"), "{log}");
-            let line = log.lines().find(|line| !line.contains("\"info\"")).unwrap_or_default();
-            return Err(format!("{status:?}: {line:.200}"));
-        }
-        std::thread::sleep(Duration::from_millis(10));
+
+    // Discard the log of an earlier start in this directory.
+    let log = dir.join("log");
+    std::fs::write(&log, "").expect("written");
+    let mut process = Process::spawn_logged(command.current_dir(dir), &log);
+
+    let client = fill("{client}");
+    let serves = Wait::within(START_MAX).every_ms(10).try_until(|| {
+        let serves = matches!(http_get(&client, "/health"), Ok((200, _)));
+        (serves || process.exit_status().is_some()).then_some(serves)
+    });
+    if serves == Ok(true) {
+        return Ok(process);
     }
-    Ok(process)
+
+    let log = std::fs::read(log).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    assert!(!log.contains("panicked at"), "{log}");
+    let line = log.lines().find(|line| !line.contains("\"info\"")).unwrap_or_default();
+    Err(format!("{:?}: {line:.200}", process.exit_status()))
 }
 
 fn effect(client: &str, dir: &Path) -> Value {
@@ -157,14 +154,10 @@ fn effect(client: &str, dir: &Path) -> Value {
 /// Returns whether the server logs its readiness as JSON at info level. Polls, because the line may
 /// be written shortly after the first request is served.
 fn logs_readiness(dir: &Path) -> bool {
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(2) {
+    let is_logged = || {
         let log = std::fs::read(dir.join("log")).expect("read");
         let is_it = |line: &str| line.contains("\"info\"") && line.contains("ready to serve");
-        if String::from_utf8_lossy(&log).lines().any(is_it) {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    false
+        String::from_utf8_lossy(&log).lines().any(is_it)
+    };
+    Wait::seconds(2).try_until(is_logged).is_ok()
 }

@@ -1,13 +1,14 @@
 //! A single member on a file system of its own, whose device can be damaged.
 
 use super::device::{Device, SECTOR};
+use crate::cluster::RECOVERY_TIMEOUT;
 use quorate_raft::types::prng::Prng;
-use rustix::process::{Pid, Signal, kill_process};
-use std::fs::File;
+use quorate_test_support::process::{Process, Signal};
+use quorate_test_support::wait::{self, Wait};
 use std::os::unix::fs::FileExt;
-use std::process::{Child, Command, Output};
+use std::path::Path;
+use std::process::{Command, Output};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 pub const STORE: &str = "disk/data/member/snap/db";
 pub const WAL: &str = "disk/data/member/wal/*.wal";
@@ -18,7 +19,7 @@ const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 pub struct Host {
     dir: String,
     device: Arc<Device>,
-    member: Option<Child>,
+    member: Option<Process>,
 }
 
 /// Returns the value of a key, which is stored as it is because it cannot be compressed.
@@ -54,34 +55,31 @@ impl Host {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Repeats a script until it succeeds.
     pub fn wait_for(&self, script: &str) {
-        let deadline = Instant::now() + crate::cluster::RECOVERY_TIMEOUT;
-        while !self.try_run(script).status.success() {
-            assert!(
-                Instant::now() < deadline,
-                "{script} keeps failing: {}",
-                self.run("tail -3 log")
-            );
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        Wait::within(RECOVERY_TIMEOUT).every_ms(200).until(script, || {
+            wait::require(self.try_run(script).status.success(), || self.run("tail -3 log"))
+        });
     }
 
+    /// Starts the member with the default URLs, which are also those of `$Q ctl`.
     pub fn start(&mut self) {
-        let log = File::options().create(true).append(true).open(format!("{}/log", self.dir));
         let mut command = Command::new(QUORATE);
         command.args(["--data-dir=disk/data", "--scrub-bytes-per-second=100000000"]);
-        command.current_dir(&self.dir).stderr(log.expect("a log file"));
-        self.member = Some(command.spawn().expect("the member runs"));
+        command.current_dir(&self.dir);
+
+        self.member = Some(Process::spawn_logged(&mut command, &Path::new(&self.dir).join("log")));
         self.wait_for("$Q ctl get health");
     }
 
     /// Stops the member, which must still be running.
     pub fn stop(&mut self, signal: Signal) {
         let mut member = self.member.take().expect("the member was started");
-        let status = member.try_wait().expect("our own child");
+        let status = member.exit_status();
         assert!(status.is_none(), "the member has stopped: {}", self.run("tail -3 log"));
-        kill_process(Pid::from_child(&member), signal).expect("our own child");
-        member.wait().expect("our own child");
+
+        member.signal(signal);
+        wait::until("the member exits", || member.exit_status());
     }
 
     /// Puts every key, and waits until the store file has them.
@@ -152,9 +150,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        if let Some(mut member) = self.member.take() {
-            let _ = member.kill().and_then(|()| member.wait());
-        }
+        // The disk is busy while the member runs.
+        self.member = None;
         self.try_run("umount disk; umount -l device");
     }
 }

@@ -4,9 +4,9 @@ use crate::harness::{Cluster, Member, WAIT_TIMEOUT, etcd_server, server_binary};
 use crate::http_client::HttpClient;
 use crate::keyspaces::{ok, tool};
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
-use std::time::{Duration, Instant};
 
 fn post(path: &str, body: &str) -> String {
     format!(
@@ -46,11 +46,9 @@ fn a_half_closed_request_is_answered_but_a_closed_one_stops_waiting() {
     });
     web.ok("/v3/lock/lock", &holder);
     let wait_for_contenders = |count: &str| {
-        let begun = Instant::now();
-        while web.ok("/v3/kv/range", r#"{"key":"bA==","range_end":"bQ=="}"#)["count"] != count {
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "the lock never had {count} keys");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait::until(&format!("the lock has {count} keys"), || {
+            web.ok("/v3/kv/range", r#"{"key":"bA==","range_end":"bQ=="}"#)["count"] == count
+        });
     };
     let waiting = send(member.client_port, &post("/v3/lock/lock", &waiter));
     wait_for_contenders("2");

@@ -5,10 +5,11 @@ mod without_quorum;
 use crate::harness::{
     Cluster, CommandOutput, Member, WAIT_TIMEOUT, free_port, http_get, server_binary,
 };
+use quorate_test_support::wait;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn ctl(member: &Member, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(server_binary());
@@ -16,16 +17,10 @@ fn ctl(member: &Member, args: &[&str]) -> CommandOutput {
     CommandOutput::from(command.output().expect("ran"))
 }
 
-fn wait_until(member: &Member, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{}", member.log_text());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 fn wait_for_output(member: &Member, args: &[&str], text: &str) {
-    wait_until(member, || ctl(member, args).stdout.contains(text));
+    wait::until(&format!("{args:?} prints {text:?}"), || {
+        wait::require(ctl(member, args).stdout.contains(text), || member.log_text())
+    });
 }
 
 fn put(member: &Member, key: &str) {
@@ -87,7 +82,9 @@ fn a_clone_is_reported_and_stops_instead_of_the_member() {
         let peers = page.lines().filter(|line| line.starts_with("etcd_network_active_peers"));
         peers.filter(|line| line.ends_with(" 1")).count() == 2
     };
-    wait_until(&cluster.members[2], || cluster.members.iter().all(is_connected));
+    wait::until("all members are connected", || {
+        wait::require(cluster.members.iter().all(is_connected), || cluster.members[2].log_text())
+    });
     clone.start();
     assert_stays_stopped(&mut clone, "two processes have run as this member");
     wait_for_output(&cluster.members[0], &["diagnose"], "two processes have run as m3");
@@ -184,7 +181,7 @@ fn a_restored_majority_serves_beside_a_member_that_is_not_restored_yet() {
     put(member, "restored");
     let refusals = || member.log_text().matches("ignored by remote peer").count();
     let before = refusals();
-    wait_until(member, || refusals() > before);
+    wait::until("another refusal", || wait::require(refusals() > before, || member.log_text()));
     put(member, "still");
 }
 
@@ -199,7 +196,9 @@ fn revert_majority(cluster: &mut Cluster, reporters: usize) -> (&mut Member, &mu
     let before = records();
     cluster.members.iter_mut().for_each(Member::start);
     put(&cluster.members[0], "precious");
-    wait_until(&cluster.members[0], || records() >= before + reporters);
+    wait::until("each report is recorded", || {
+        wait::require(records() >= before + reporters, || cluster.members[0].log_text())
+    });
     cluster.members.iter_mut().for_each(Member::kill);
 
     let (intact, reverted) = cluster.members.split_first_mut().expect("three members");

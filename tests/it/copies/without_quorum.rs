@@ -6,7 +6,7 @@ use super::{
     replace, stop, wait_for_output, wipe, wipe_majority,
 };
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port};
-use std::process::Command;
+use quorate_test_support::process::Signal;
 use std::time::Duration;
 
 const FLAGS: &[&str] = &["--strict-reconfig-check=false"];
@@ -187,25 +187,20 @@ fn a_refused_start_names_the_procedure_for_a_lost_majority() {
     assert_survivor_has(&mut cluster.members[0], "before");
 }
 
-fn signal(members: &[Member], signal: &str) {
-    let pids = members.iter().map(|member| member.pid().to_string());
-    assert!(Command::new("kill").arg(signal).args(pids).status().expect("ran").success());
-}
-
 #[test]
 fn a_replacement_that_has_bootstrapped_by_mistake_waits_for_slow_member_lists() {
     let mut cluster = registered_cluster(FLAGS);
     prepare_replacement(&mut cluster, 2);
     let (peers, [new]) = cluster.members.split_at_mut(2) else { panic!("three members") };
 
-    signal(peers, "-STOP");
+    peers.iter().for_each(|member| member.signal(Signal::STOP));
     bootstrap(new);
     new.kill();
 
     // The lists arrive later than a first start would wait.
     new.start();
     std::thread::sleep(Duration::from_secs(2));
-    signal(peers, "-CONT");
+    peers.iter().for_each(|member| member.signal(Signal::CONT));
 
     new.wait_for_log(&["joining a running cluster instead of starting a new one"]);
     wait_for_output(new, &["get", "first"], "data");

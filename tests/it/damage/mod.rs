@@ -6,9 +6,9 @@ mod salvage;
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, http_get, runtime};
-use crate::keyspaces::{ctl, ok, tool};
+use crate::keyspaces::{ctl, ok, tool, wait_for_output};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const FLAGS: [&str; 3] =
     ["--heartbeat-interval=20", "--election-timeout=400", "--scrub-bytes-per-second=4000000000"];
@@ -83,18 +83,6 @@ fn absent(member: &Member) -> Vec<usize> {
     (0..KEYS).filter(is_absent).collect()
 }
 
-/// Runs `quoratectl` until its output contains `text`.
-#[track_caller]
-fn wait_for(member: &Member, args: &[&str], text: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while let ran = ctl(member, args)
-        && !(ran.stdout.contains(text) || ran.stderr.contains(text))
-    {
-        assert!(Instant::now() < deadline, "{args:?} never says {text:?}: {ran:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 #[test]
 fn members_with_different_damaged_pages_repair_each_other() {
     let mut cluster = filled("damage-pages", 3);
@@ -145,7 +133,7 @@ fn a_lone_member_serves_everything_but_its_damaged_page() {
     ctl(member, &["get", &key(50)]).fails("damaged");
     assert!(ok(member, &["get", &key(5)]).contains(&value(5)));
     ok(member, &["put", "other", "value"]);
-    wait_for(member, &["diagnose"], "has damaged data that is not repaired yet");
+    wait_for_output(member, &["diagnose"], "has damaged data that is not repaired yet");
 }
 
 #[test]
@@ -200,7 +188,7 @@ fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
     cluster.members[2].kill();
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("a directory");
     let first = &cluster.members[0];
-    wait_for(first, &["upgrade", "status"], "not connected");
+    wait_for_output(first, &["upgrade", "status"], "not connected");
     ctl(first, &["member", "replace", "m2", &urls]).fails("belongs to member");
     ctl(first, &["member", "replace", "m3", "--peer-urls=nonsense"]).fails("invalid peer URL");
     ctl(first, &[&replace[..], &["--learner"]].concat()).fails("m3 is a voter");

@@ -1,11 +1,12 @@
 //! Rounds of random damage to a cluster under writes. `QUORATE_DAMAGE_ROUNDS` sets the number of
 //! rounds for each kind of damage; run with `--nocapture` to see the table of outcomes.
 
-use super::{FLAGS, segments, store, wait_for};
+use super::{FLAGS, segments, store};
 use crate::client::Client;
 use crate::harness::{Cluster, Member, runtime, wait_serving};
-use crate::keyspaces::{ctl, ok};
+use crate::keyspaces::{ctl, ok, wait_for_output};
 use quorate_raft::types::prng::Prng;
+use quorate_test_support::wait;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -89,11 +90,8 @@ fn write(endpoints: &[String], acknowledged: &Mutex<Vec<String>>, is_done: &Atom
 
 fn wait_for_writes(acknowledged: &Mutex<Vec<String>>, count: usize) {
     let written = || acknowledged.lock().expect("a lock").len();
-    let (goal, deadline) = (written() + count, Instant::now() + Duration::from_secs(60));
-    while written() < goal {
-        assert!(Instant::now() < deadline, "the cluster accepts no writes");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let goal = written() + count;
+    wait::until("the cluster accepts writes", || written() >= goal);
 }
 
 /// Checks that the member has every acknowledged key, and no wrong value.
@@ -125,7 +123,7 @@ fn recover(cluster: &mut Cluster, log_lengths: &[usize]) -> &'static str {
     for &at in &refused {
         let (lost, healthy) = (&cluster.members[at], &cluster.members[(at + 1) % 3]);
         let urls = format!("--peer-urls={}", lost.peer_url());
-        wait_for(healthy, &["member", "replace", &lost.name, &urls], "ETCD_NAME");
+        wait_for_output(healthy, &["member", "replace", &lost.name, &urls], "ETCD_NAME");
         let lost = &mut cluster.members[at];
         std::fs::remove_dir_all(&lost.data_dir).expect("a directory");
         lost.set_flag("--initial-cluster-state", "existing");

@@ -1,9 +1,10 @@
 //! What `diagnose` reports for the failures of docs/failures.md, from every endpoint, with and
 //! without auth. `hosts` has the rows that need a faulty disk, clock or network.
 
-use super::verdict::{FLAGS, ROOT, Verdict, enable_auth, eventually, signal, two_leaders};
+use super::verdict::{FLAGS, ROOT, Verdict, enable_auth, two_leaders};
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, http_get};
-use crate::keyspaces::{ctl, ok};
+use crate::keyspaces::{ctl, ctl_until_ok, ok};
+use quorate_test_support::process::Signal;
 
 pub struct Scene {
     pub cluster: Cluster,
@@ -17,7 +18,7 @@ impl Scene {
             for has_auth in [false, true] {
                 scope.spawn(move || {
                     let cluster = Cluster::start(name, 3, &FLAGS);
-                    cluster.members.iter().for_each(|it| eventually(it, &["put", "k", "v"]));
+                    cluster.members.iter().for_each(|it| ctl_until_ok(it, &["put", "k", "v"]));
                     if has_auth {
                         enable_auth(&cluster.members[0]);
                     }
@@ -74,7 +75,7 @@ fn lost_members_and_a_lost_quorum() {
         scene.member(0).start();
         scene.member(1).start();
         scene.expect(&[2], "");
-        signal(scene.member(0), "-STOP");
+        scene.member(0).signal(Signal::STOP);
         scene.expect(&[], "unreachable").says("m1 is unreachable");
     });
 }

@@ -1,10 +1,9 @@
 //! What `diagnose` reports for faults in a member's disk, files, clock, network and load.
 
 use super::failures::Scene;
-use super::verdict::eventually;
 use crate::damage::{flip_in, store};
 use crate::harness::{WAIT_TIMEOUT, free_port};
-use crate::keyspaces::ctl;
+use crate::keyspaces::{ctl, ctl_until_ok};
 use crate::space::SmallDisk;
 use crate::space::full_disk::fill;
 use quorate_requires::requires;
@@ -15,7 +14,7 @@ use std::time::Instant;
 impl Scene {
     fn ctl(&self, at: usize, command: &str) {
         let args = [self.flags(), command.split(' ').collect()].concat();
-        eventually(&self.cluster.members[at], &args);
+        ctl_until_ok(&self.cluster.members[at], &args);
     }
 
     /// Restarts a member as the last argument of `wrapper`, which must `exec` it.

@@ -1,15 +1,16 @@
 //! Operations that outlast the command timeout: commands wait for them, and `diagnose` reports them.
 
-use super::verdict::{FLAGS, Verdict, eventually, signal};
+use super::verdict::{FLAGS, Verdict};
 use crate::harness::Cluster;
-use crate::keyspaces::{ctl, ok};
+use crate::keyspaces::{ctl, ctl_until_ok, ok};
 use crate::placement::health::create_on;
+use quorate_test_support::process::Signal;
 use std::time::Duration;
 
 #[test]
 fn member_replace_waits_for_a_removal_that_diagnose_reports() {
     let mut cluster = Cluster::start("pending-removal", 5, &FLAGS);
-    cluster.members.iter().for_each(|it| eventually(it, &["put", "k", "v"]));
+    cluster.members.iter().for_each(|it| ctl_until_ok(it, &["put", "k", "v"]));
     let [first, _, _, fourth, fifth] = &mut cluster.members[..] else { unreachable!("five") };
     create_on(first, "shop", "m3,m4,m5");
     // Without a quorum, the keyspace cannot give up its replica on m5.
@@ -36,13 +37,13 @@ fn maintenance_outlasts_the_default_timeout_but_not_a_chosen_one() {
     let cluster = Cluster::start("long-maintenance", 1, &[]);
     let member = &cluster.members[0];
     ok(member, &["put", "k", "v"]);
-    signal(member, "-STOP");
+    member.signal(Signal::STOP);
     std::thread::scope(|scope| {
         for args in [&["defrag"][..], &["compaction", "--physical", "2"], &["endpoint", "hashkv"]] {
             scope.spawn(move || ok(member, args));
         }
         let limited = ctl(member, &["endpoint", "hashkv", "--command-timeout=6s"]);
-        signal(member, "-CONT");
+        member.signal(Signal::CONT);
         limited.fails("deadline exceeded");
     });
 }

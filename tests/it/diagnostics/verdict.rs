@@ -1,10 +1,10 @@
 //! Runs `diagnose`, and builds clusters for it to examine.
 
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port};
-use crate::keyspaces::{ctl, ok, tool};
+use crate::harness::{Cluster, Member, free_port};
+use crate::keyspaces::{ctl_until_ok, ok, tool};
+use quorate_test_support::wait;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 pub const FLAGS: [&str; 4] = [
     "--heartbeat-interval=50",
@@ -44,22 +44,14 @@ impl Verdict {
     /// end in `?`, which are optional. No run on the way may give unsafe advice.
     #[track_caller]
     pub fn expect(endpoints: &str, flags: &[&str], kinds: &str) -> Verdict {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        loop {
+        wait::until(&format!("{endpoints} {flags:?} reports {kinds:?}"), || {
             let verdict = Verdict::of(endpoints, flags);
             assert!(!UNSAFE.iter().any(|it| verdict.output.contains(it)), "{verdict:#?}");
             let mut found: BTreeSet<&str> = verdict.problems.iter().map(|it| &*it[0]).collect();
             let take = |kind: &str| found.remove(kind.trim_end_matches('?')) || kind.ends_with('?');
-            if kinds.split_whitespace().all(take) && found.is_empty() {
-                return verdict;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "{endpoints} {flags:?}: not {kinds:?}: {:#?}",
-                verdict.problems
-            );
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            let is_expected = kinds.split_whitespace().all(take) && found.is_empty();
+            if is_expected { Ok(verdict) } else { Err(format!("{:#?}", verdict.problems)) }
+        })
     }
 
     #[track_caller]
@@ -68,25 +60,9 @@ impl Verdict {
     }
 }
 
-#[track_caller]
-pub fn eventually(member: &Member, args: &[&str]) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while let ran = ctl(member, args)
-        && ran.code != 0
-    {
-        assert!(Instant::now() < deadline, "{args:?}: {ran:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 pub fn enable_auth(member: &Member) {
     ok(member, &["user", "add", "root:secret"]);
     ok(member, &["auth", "enable"]);
-}
-
-pub fn signal(member: &Member, name: &str) {
-    let sent = std::process::Command::new("kill").args([name, &member.pid().to_string()]).status();
-    assert!(sent.expect("kill runs").success());
 }
 
 /// Grows a cluster from one member, and restarts that member without its data where its peers
@@ -97,7 +73,7 @@ pub fn two_leaders() -> Cluster {
     for at in 0..3 {
         if at > 0 {
             let new = &cluster.members[at];
-            eventually(
+            ctl_until_ok(
                 &cluster.members[0],
                 &["member", "add", &new.name, "--peer-urls", &new.peer_url()],
             );
@@ -105,7 +81,7 @@ pub fn two_leaders() -> Cluster {
         }
         cluster.members[at].set_flag("--initial-cluster", &initial[..=at].join(","));
         cluster.members[at].start();
-        eventually(&cluster.members[at], &["put", "precious", "data"]);
+        ctl_until_ok(&cluster.members[at], &["put", "precious", "data"]);
     }
     let first = &mut cluster.members[0];
     first.kill();

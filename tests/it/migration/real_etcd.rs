@@ -60,7 +60,7 @@ fn a_large_deletion_comes_in_one_response() {
     let sent = || counted(old, "grpc_server_msg_sent_total", "Watch");
     let before = sent();
     ok(old, "del --prefix k/");
-    until(new, "get --prefix k/ --count-only -w fields", "\"Count\" : 0");
+    wait_for_output(new, "get --prefix k/ --count-only -w fields", "\"Count\" : 0");
     assert_eq!(sent() - before, 1.0);
 }
 
@@ -99,7 +99,7 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     );
     proxy.args = line.split(' ').map(String::from).collect();
     proxy.start();
-    until(proxy, "put through proxy", "OK");
+    wait_for_output(proxy, "put through proxy", "OK");
     let target = follower(proxy, "");
     ok(&target.members[0], "migrate forward");
     post(old, "lease/grant", r#"{"ID":7,"TTL":60}"#);
@@ -115,7 +115,7 @@ fn clients_are_seen_through_a_separate_http_port() {
     let mut source = etcd(&[&format!("--listen-client-http-urls={url}")]);
     let old = &mut source.members[0];
     old.start();
-    until(old, "put a 1", "OK");
+    wait_for_output(old, "put a 1", "OK");
     let target = follower(old, "");
     let new = &target.members[0];
     ctl(new, "migrate switch").fails("add a URL at which it serves /metrics");
@@ -136,7 +136,7 @@ fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
     });
     let target = follower(old, "");
     let new = &target.members[0];
-    until(new, "migrate status", "equal at");
+    wait_for_output(new, "migrate status", "equal at");
     assert_eq!(calls(old, "LeaseTimeToLive"), 0.0);
     let left = |member| {
         let shown = ok(member, "lease timetolive 1 -w json");
@@ -169,10 +169,9 @@ fn enabling_auth_neither_locks_the_keyspace_out_nor_leaves_it_open() {
     ok(new, "auth enable");
     ok(new, "--user=root:p put k other");
 
-    let begun = Instant::now();
-    while ctl(&bystander.members[0], "get k --consistency=s").code == 0 {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "anybody can read");
-    }
+    wait::until("anonymous reads are refused", || {
+        ctl(&bystander.members[0], "get k --consistency=s").code != 0
+    });
 }
 
 #[requires(quorate, etcd)]
@@ -236,11 +235,9 @@ fn a_revoked_permission_needs_no_snapshot() {
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
-    let (token, begun) = (log_in(new, "ann"), Instant::now());
+    let token = log_in(new, "ann");
     ok(old, "--user=root:p role revoke-permission ann ann");
-    while get(new, &token, "ann") != "permission denied" {
-        assert!(begun.elapsed() < WAIT_TIMEOUT);
-    }
+    wait::until("the permission is revoked", || get(new, &token, "ann") == "permission denied");
     ok(new, "--user=root:p migrate switch --ignore-other-clients");
     assert_eq!(calls(old, "Snapshot"), 1.0);
 }
@@ -268,8 +265,8 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     let code = |path| http_get(&new.client(), path).unwrap().0;
     for (alarm, error) in [("NOSPACE", "space exceeded"), ("CORRUPT", "corrupt cluster")] {
         raise(old, alarm);
-        until(new, "migrate status", alarm);
-        until(new, "diagnose -w json", "migration-source-alarm");
+        wait_for_output(new, "migrate status", alarm);
+        wait_for_output(new, "diagnose -w json", "migration-source-alarm");
         ctl(new, "put a 1").fails(error);
         assert_eq!(code("/health"), 503);
     }
@@ -329,7 +326,7 @@ fn a_deletion_at_the_compact_revision_arrives() {
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     ok(old, "put old 1");
     ok(old, "compaction 2 --physical");
-    until(new, "endpoint hashkv -w json", "\"compact_revision\":2");
+    wait_for_output(new, "endpoint hashkv -w json", "\"compact_revision\":2");
     new.kill();
     post(
         old,
@@ -338,7 +335,7 @@ fn a_deletion_at_the_compact_revision_arrives() {
     );
     ok(old, "compaction 3 --physical");
     new.start();
-    until(new, "get new", "new");
+    wait_for_output(new, "get new", "new");
     assert_eq!(ok(new, "get old"), "");
 }
 
@@ -385,7 +382,7 @@ fn a_large_source_is_compared_without_a_hash() {
     fill(old, 20, 3, 1_000_000);
     let mut target = follower(old, "");
     let new = &mut target.members[0];
-    until(new, "migrate status", "equal at");
+    wait_for_output(new, "migrate status", "equal at");
     assert_eq!(calls(old, "HashKV"), 0.0);
     new.kill();
     old.kill();
@@ -396,9 +393,9 @@ fn a_large_source_is_compared_without_a_hash() {
     }
     std::fs::write(file, bytes).unwrap();
     old.start();
-    until(old, "get early", "Original-value");
+    wait_for_output(old, "get early", "Original-value");
     new.start();
-    until(new, "migrate status", "diverged");
+    wait_for_output(new, "migrate status", "diverged");
 }
 
 #[requires(quorate, etcd)]
@@ -426,7 +423,7 @@ fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(old, "put other 1", "OK");
+    wait_for_output(old, "put other 1", "OK");
     fill(old, 30, 5, 0);
     ok(old, "compaction 32 --physical");
     assert!(back_up().contains("its Raft index is"));
@@ -444,7 +441,7 @@ fn maintenance_calls_show_the_alarms_of_the_source() {
     raise(old, "NOSPACE");
     assert_eq!(ok(new, "alarm list"), ok(old, "alarm list"));
     assert!(!post(new, "maintenance/alarm", r#"{"alarm":"CORRUPT"}"#).contains("NOSPACE"));
-    until(new, "endpoint status", "alarm:NOSPACE");
+    wait_for_output(new, "endpoint status", "alarm:NOSPACE");
     ctl(new, "defrag").fails("only this member was defragmented");
 
     // The keyspace's own alarm is cleared, although the command fails.
@@ -456,5 +453,5 @@ fn maintenance_calls_show_the_alarms_of_the_source() {
 
     old.kill();
     ctl(new, "alarm list --command-timeout=60s").fails("does not respond");
-    until(new, "endpoint status", "does not respond");
+    wait_for_output(new, "endpoint status", "does not respond");
 }

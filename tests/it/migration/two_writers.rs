@@ -1,7 +1,7 @@
 //! At most one cluster accepts writes, and Quorate says so if that has failed.
 
 use super::*;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ fn of_two_standbys_at_most_one_takes_over() {
     });
     assert_ne!(won, [true, true]);
     let winner = &standbys[usize::from(won[1])].members[0];
-    until(winner, "migrate promote", "primary");
+    wait_for_output(winner, "migrate promote", "primary");
 
     ctl(winner, "migrate finish").fails("still answers");
     ok(winner, "migrate finish --force");
@@ -38,17 +38,17 @@ fn only_a_source_that_does_not_answer_is_lost() {
     let promote = "--user=root:p migrate promote --source-lost --last-revision=1";
     ok(old, "--user=root:p user delete admin");
     ctl(new, promote).fails("not lost");
-    until(new, "--user=root:p migrate status", "authentication failed");
+    wait_for_output(new, "--user=root:p migrate status", "authentication failed");
     assert!(!ok(new, "--user=root:p migrate status").contains("--source-lost"));
     ok(new, "--user=root:p migrate stop");
     ctl(new, promote).fails("not lost");
     old.kill();
     ok(new, promote);
     old.start();
-    until(new, "--user=root:p migrate status", "cannot be checked");
+    wait_for_output(new, "--user=root:p migrate status", "cannot be checked");
     let start = format!("migrate start --source-user=root:p --source-endpoints={}", old.client());
-    until(new, &format!("--user=root:p {start}"), "primary");
-    until(old, "--user=root:p alarm list", "CORRUPT");
+    wait_for_output(new, &format!("--user=root:p {start}"), "primary");
+    wait_for_output(old, "--user=root:p alarm list", "CORRUPT");
 }
 
 #[requires(quorate, etcd)]
@@ -60,21 +60,20 @@ fn a_lifted_fence_is_restored_and_a_write_is_reported() {
     ok(new, "migrate switch --ignore-other-clients");
     // In etcd 3.4 and 3.5, this ends the fence's effect.
     raise(old, "NOSPACE");
-    let begun = Instant::now();
-    while !ctl(old, "del nothing").stderr.contains("corrupt") {
-        assert!(begun.elapsed() < WAIT_TIMEOUT);
-    }
+    wait::until("the source is fenced again", || {
+        ctl(old, "del nothing").stderr.contains("corrupt")
+    });
     new.kill();
     ok(old, "alarm disarm");
     ok(old, "put lost write");
     new.start();
-    until(new, "diagnose -w json", "migration-two-writers");
+    wait_for_output(new, "diagnose -w json", "migration-two-writers");
     ctl(old, "put next write").fails("corrupt");
     ctl(new, "migrate switch").fails("lacks its writes after revision 1");
     old.kill();
     new.kill();
     new.start();
-    until(new, "migrate finish", "lacks its writes");
+    wait_for_output(new, "migrate finish", "lacks its writes");
     assert!(!http_get(&new.client(), "/metrics").unwrap().1.contains("migration_source{"));
 }
 
@@ -89,13 +88,13 @@ fn a_source_that_returns_is_fenced_unless_it_is_a_new_cluster() {
     let (old, new) = (&mut source.members[0], &target.members[0]);
     old.kill();
     ok(new, "migrate promote --source-lost --last-revision=1");
-    until(new, "migrate status", "did not answer");
+    wait_for_output(new, "migrate status", "did not answer");
     old.start();
-    until(old, "alarm list", "CORRUPT");
+    wait_for_output(old, "alarm list", "CORRUPT");
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(new, "migrate status", "another history");
+    wait_for_output(new, "migrate status", "another history");
     ok(old, "put own write");
 }
 
@@ -111,7 +110,7 @@ fn a_lease_holder_that_stays_behind_is_reported() {
         std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         let refused = ctl(new, "migrate switch");
         ok(new, "migrate switch --ignore-other-clients");
-        until(new, "migrate status", "still had clients");
+        wait_for_output(new, "migrate status", "still had clients");
         holder.kill().and_then(|()| holder.wait()).unwrap();
         refused.fails("has other clients");
     }
@@ -138,10 +137,10 @@ fn a_repeated_switch_reports_the_comparison_without_credentials() {
     let switch = "--user=root:p migrate switch --ignore-other-clients";
     ok(new, &format!("{switch} --forget-credentials"));
     assert!(ok(new, switch).contains("equal at revision 1"));
-    until(new, "--user=root:p migrate status", "cannot be checked");
+    wait_for_output(new, "--user=root:p migrate status", "cannot be checked");
     ok(old, "--user=root:p alarm disarm");
     ok(old, "--user=root:p put lost write");
-    until(new, "--user=root:p migrate status", "lacks its writes");
+    wait_for_output(new, "--user=root:p migrate status", "lacks its writes");
 }
 
 #[requires(quorate, etcd)]
@@ -158,12 +157,12 @@ fn a_restored_source_that_compacts_the_evidence_is_not_adopted() {
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(old, "put other 1", "OK");
+    wait_for_output(old, "put other 1", "OK");
     for line in ["put other 2", "put other 3", "compaction 4 --physical"] {
         ok(old, line);
     }
     new.start();
-    until(new, "migrate status", "Raft index");
+    wait_for_output(new, "migrate status", "Raft index");
     assert!(ok(new, "get only --consistency=s").contains("copy"));
 }
 
@@ -213,12 +212,12 @@ fn a_failing_proxy_says_nothing_about_the_source() {
         new.kill();
         new.env = Some(vec![("HTTPS_PROXY", broken)]);
         new.start();
-        until(new, "migrate status", "check the proxy");
+        wait_for_output(new, "migrate status", "check the proxy");
         ctl(new, promote).fails("cannot tell whether the source is running");
     }
 
     ok(new, &format!("{promote} --force"));
-    until(new, "diagnose -w json", "migration-source-running");
+    wait_for_output(new, "diagnose -w json", "migration-source-running");
     ctl(new, "migrate finish").fails("cannot tell whether the source is running");
 }
 
@@ -228,8 +227,7 @@ fn a_paused_source_is_not_lost() {
     let source = Cluster::start("source", 1, &[]);
     let target = follower(&source.members[0], "");
 
-    let pid = Pid::from_raw(source.members[0].pid() as i32).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
+    source.members[0].signal(Signal::STOP);
     ctl(&target.members[0], "migrate promote --source-lost --last-revision=1")
         .fails("it accepts connections");
 }
@@ -252,11 +250,9 @@ fn no_member_of_a_second_follower_forwards_to_a_disarmed_source() {
 
     // This member has never seen the fence.
     second.members[2].start();
-    let begun = Instant::now();
+    let refuses_reads = |member: &Member| ctl(member, "get a").stderr.contains("corrupt");
+    wait::until("no member serves stale data", || second.members.iter().all(refuses_reads));
     for member in &second.members {
-        while !ctl(member, "get a").stderr.contains("corrupt") {
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "{} serves stale data", member.name);
-        }
         ctl(member, "put a 1").fails("corrupt");
         ctl(member, "lease keep-alive --once 7").fails("corrupt");
     }
@@ -264,7 +260,7 @@ fn no_member_of_a_second_follower_forwards_to_a_disarmed_source() {
     for lease in ok(old, "lease list").lines().skip(1) {
         ok(old, &format!("lease revoke {lease}"));
     }
-    second.members.iter().for_each(|member| until(member, "put a 1", "OK"));
+    second.members.iter().for_each(|member| wait_for_output(member, "put a 1", "OK"));
 }
 
 #[requires(quorate)]
@@ -292,6 +288,6 @@ fn a_rare_client_stays_reported_until_the_source_stops() {
     }
 
     old.kill();
-    until(new, "migrate status", "did not answer");
+    wait_for_output(new, "migrate status", "did not answer");
     assert_eq!(evidence_age(), None);
 }

@@ -6,11 +6,11 @@ use crate::http_client::{HttpClient, b64};
 use crate::keyspaces::{ctl, ok, tool};
 use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
+use quorate_test_support::wait::Wait;
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 fn make_pipe(path: &Path) {
     rustix::fs::mkfifoat(CWD, path, Mode::RWXU).expect("a named pipe");
@@ -203,11 +203,11 @@ fn the_cache_follows_the_memory_limit() {
             web.ok("/v3/kv/range", r#"{"key":"YQ=="}"#);
             bytes_read() - before < 500_000
         };
-        let begun = Instant::now();
-        while !(0..3).all(|_| get_is_cached() == is_cached) {
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "the cache ignores the limit {limit}");
-            std::thread::sleep(Duration::from_millis(300));
-        }
+        Wait::within(WAIT_TIMEOUT)
+            .every_ms(300)
+            .until(&format!("the cache follows the limit {limit}"), || {
+                (0..3).all(|_| get_is_cached() == is_cached)
+            });
     }
 }
 

@@ -3,27 +3,10 @@
 //! remove`. This must work on any member and during any outage.
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get};
-use crate::keyspaces::{ctl, ok};
-use rustix::process::{Pid, Signal, kill_process};
-use std::time::{Duration, Instant};
-
-/// Runs the command until its result satisfies `is_expected`.
-#[track_caller]
-fn ctl_until(
-    member: &Member,
-    args: &[&str],
-    is_expected: impl Fn(&CommandOutput) -> bool,
-) -> CommandOutput {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let ran = ctl(member, args);
-        if is_expected(&ran) {
-            return ran;
-        }
-        assert!(Instant::now() < deadline, "{args:?}: {ran:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
+use crate::keyspaces::{ctl, ctl_until, ctl_until_ok, ok};
+use quorate_test_support::wait::Wait;
+use rustix::process::Signal;
+use std::time::Duration;
 
 /// Waits until `keyspace list` shows exactly the `expected` keyspaces, each given as its name and
 /// its state. Also asserts that every row has eight columns.
@@ -113,18 +96,13 @@ fn a_member_without_a_replica_names_what_is_lost() {
     // The refused `member remove` advised deleting the keyspaces that depend on the member. Check
     // that the removal succeeds after following that advice.
     third.kill();
-    ok_eventually(first, &["keyspace", "delete", "single"]);
+    ctl_until_ok(first, &["keyspace", "delete", "single"]);
     assert_eq!(labelled("single", "no-replicas"), None, "a deleted keyspace raises no alert");
     for name in ["single", "pair"] {
         ok(first, &["keyspace", "delete", name, "--now"]);
     }
-    ok_eventually(first, &remove);
+    ctl_until_ok(first, &remove);
     lists(first, &[], &["all serving", "fine serving"]);
-}
-
-#[track_caller]
-fn ok_eventually(member: &Member, args: &[&str]) {
-    ctl_until(member, args, |ran| ran.code == 0);
 }
 
 #[test]
@@ -157,7 +135,7 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
     // although they cannot authenticate with a password while there is no quorum.
     second.start();
     first.wait_until_serving();
-    ok_eventually(first, &["user", "add", "root:secret"]);
+    ctl_until_ok(first, &["user", "add", "root:secret"]);
     ok(first, &["auth", "enable"]);
     let refused = ctl(first, &["--user=root:wrong", "keyspace", "list"]);
     assert!(refused.code != 0 && refused.stdout.is_empty(), "{refused:?}");
@@ -174,12 +152,9 @@ fn an_evicted_keyspace_is_reported_without_loading_it() {
     let [first, second, third] = &mut cluster.members[..] else { unreachable!("there are three") };
     create_on(first, "idle", "m2");
     create_on(first, "pair", "m2,m3");
-    let deadline = Instant::now() + WAIT_TIMEOUT * 2;
     // Wait until the idle keyspaces are evicted, so that only the default keyspace is in memory.
-    while metric(second, "quorate_keyspaces_unfolded") != Some(1) {
-        assert!(Instant::now() < deadline, "the keyspaces are not evicted");
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    let is_evicted = || metric(second, "quorate_keyspaces_unfolded") == Some(1);
+    Wait::within(2 * WAIT_TIMEOUT).until("the keyspaces are evicted", is_evicted);
     let activity = |member: &Member| {
         ["quorate_keyspaces_unfolded", "quorate_keyspace_folds_total", "quorate_keyspaces_awake"]
             .map(|name| metric(member, name).expect("a metric"))
@@ -205,13 +180,12 @@ fn a_wait_for_replicas_names_the_keyspace_that_has_just_lost_its_quorum() {
     let first = &cluster.members[0];
     create_on(first, "pair", "m2,m3");
     let all = format!("--endpoints={}", cluster.endpoints());
-    ok_eventually(first, &[&all, "move-leader", &member_id(first, "m1")]);
+    ctl_until_ok(first, &[&all, "move-leader", &member_id(first, "m1")]);
     let remove = ["member", "remove", &member_id(first, "m2")];
 
     // A removal needs members that have been connected for five seconds. A paused one still is.
     std::thread::sleep(Duration::from_secs(6));
-    let pid = Pid::from_raw(cluster.members[2].pid() as i32).expect("a process");
-    kill_process(pid, Signal::STOP).expect("SIGSTOP is sent");
+    cluster.members[2].signal(Signal::STOP);
 
     // On a busy machine, the leader notices first, and refuses the removal with the same words.
     for args in [&remove[..], &["keyspace", "drain", "m3"]] {

@@ -1,20 +1,11 @@
 //! Tests that one snapshot file holds every keyspace, whichever members host it, and that the
 //! offline tools read a store file together with its WAL.
 
-use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT};
+use crate::harness::{Cluster, CommandOutput, Member};
 use crate::keyspaces::{ctl, ok, post_with_host, tool};
 use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
-use std::time::{Duration, Instant};
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < end, "never: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
+use quorate_test_support::wait;
 
 fn path(cluster: &Cluster, name: &str) -> String {
     cluster.dir.path().join(name).display().to_string()
@@ -39,7 +30,7 @@ fn place(at: &Member, name: &str, on: &str) {
 #[track_caller]
 fn wait_for_value(at: &Member, flags: &[&str], key: &str, value: &str) {
     let get = [flags, &["get", key, "--print-value-only"]].concat();
-    eventually(&format!("{get:?} is {value}"), || ctl(at, &get).stdout.trim() == value);
+    wait::until(&format!("{get:?} is {value}"), || ctl(at, &get).stdout.trim() == value);
 }
 
 /// Runs `snapshot restore` for each member of a cluster that is not started yet, and returns the
@@ -117,7 +108,7 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     start(&mut new);
     let at = &new.members[2];
     for (name, count) in [("near", 1), ("far", 1), ("pair", 2)] {
-        eventually(name, || replicas(at, &[root], name) == (count.to_string(), count));
+        wait::until(name, || replicas(at, &[root], name) == (count.to_string(), count));
     }
     wait_for_value(at, &["--keyspace=near"], "who", "near");
     wait_for_value(at, &["--keyspace=far"], "who", "far");
@@ -174,9 +165,9 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     let initial = format!("{},m2=http://127.0.0.1:{}", first.initial(), ports.1);
     let mut second = Member::new(new.dir.path(), "m2", ports, &initial, "existing", &[]);
     let add = ["member", "add", "m2", "--peer-urls", &second.peer_url()];
-    eventually("the member is added", || ctl(first, &add).code == 0);
+    wait::until("the member is added", || ctl(first, &add).code == 0);
     second.start();
-    eventually("two replicas", || replicas(first, &[], "alone") == ("2".into(), 2));
+    wait::until("two replicas", || replicas(first, &[], "alone") == ("2".into(), 2));
 }
 
 #[test]
@@ -285,7 +276,7 @@ fn each_keyspace_is_taken_from_the_image_in_which_it_is_newest() {
     ok(&old.members[0], &["put", "k", "older"]);
     wait_for_value(&old.members[1], &[], "k", "older");
     old.members[1].kill();
-    eventually("a write without m2", || ctl(&old.members[0], &["put", "k", "newest"]).code == 0);
+    wait::until("a write without m2", || ctl(&old.members[0], &["put", "k", "newest"]).code == 0);
     old.members.iter_mut().for_each(Member::kill);
 
     let dirs: Vec<String> =

@@ -1,12 +1,14 @@
 //! Tests real file systems that are completely full: the store's disk, the WAL's disk, and the disk
 //! of one member out of three.
 
-use super::{SmallDisk, newest_revision, until};
+use super::{SmallDisk, newest_revision};
 use crate::client::Client;
+use crate::harness::WAIT_TIMEOUT;
 use crate::harness::{Cluster, Member, TempDir, http_get};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use std::io::Write as _;
 use std::path::PathBuf;
 
@@ -23,7 +25,7 @@ pub fn fill(disk: &SmallDisk) -> PathBuf {
 /// Waits until the member has reserved the space that it needs to survive a full disk.
 async fn wait_for_reserves(data_dir: &std::path::Path, wal_dir: &std::path::Path) {
     let is_spare = |it: std::fs::DirEntry| it.file_name().to_string_lossy().starts_with("spare-");
-    until("the member has a reserve file and a spare segment", || async {
+    wait::until_async("the member has a reserve file and a spare segment", async || {
         std::fs::read_dir(wal_dir).expect("a WAL").flatten().any(is_spare)
             && data_dir.join("member/snap/reserve").exists()
     })
@@ -60,14 +62,19 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
             .expect("the disk has space");
     }
     wait_for_reserves(&data_dir, &data_dir.join("member/wal")).await;
-    until("all is saved", || async { has_metric(member, "quorate_store_file_age_seconds 0") })
-        .await;
+    wait::until_async("all is saved", async || {
+        has_metric(member, "quorate_store_file_age_seconds 0")
+    })
+    .await;
     fill(&disk);
-    until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
+    wait::until_async("the alarm is raised", async || {
+        ctl.ok(&["alarm", "list"]).contains("NOSPACE")
+    })
+    .await;
     member.kill();
     member.start();
     // Poll with a read, because `wait_until_serving` uses `/health`, which fails during the alarm.
-    until("it is back", || async { client.all("none").await.is_ok() }).await;
+    wait::until_async("it is back", async || client.all("none").await.is_ok()).await;
 
     let (mut from, mut batch, mut refusals) = (0, KEYS, 0);
     while from < KEYS {
@@ -85,7 +92,8 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     }
     assert!(refusals > 0, "the disk had no space for all tombstones");
     assert_eq!(client.all("k/").await.expect("a range").count, 0);
-    until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
+    wait::until_async("writes are accepted again", async || client.put("again", "v").await.is_ok())
+        .await;
 }
 
 #[requires(etcdctl, mount)]
@@ -101,17 +109,22 @@ async fn a_full_wal_disk_raises_the_alarm_until_space_is_freed() {
     client.put("key", "v").await.expect("the disk has space");
     wait_for_reserves(&member.data_dir, &wal_dir).await;
     let filler = fill(&disk);
-    until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
+    wait::until_async("the alarm is raised", async || {
+        ctl.ok(&["alarm", "list"]).contains("NOSPACE")
+    })
+    .await;
     assert_eq!(client.put("more", "v").await.expect_err("the disk is full").message(), EXCEEDED);
     assert!(has_metric(member, "quorate_disk_full{file=\"wal\"} 1"));
     assert!(has_metric(member, "quorate_disk_full{file=\"store\"} 0"));
     assert_eq!(ctl.ok(&["del", "key"]), "1\n");
     std::fs::remove_file(filler).expect("it is there");
-    until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
+    wait::until_async("writes are accepted again", async || client.put("again", "v").await.is_ok())
+        .await;
     // Write more than the WAL's disk can hold in total.
     let value = incompressible_text(1 << 20);
     for _ in 0..160 {
-        until("a put is accepted", || async { client.put("large", &value).await.is_ok() }).await;
+        wait::until_async("a put is accepted", async || client.put("large", &value).await.is_ok())
+            .await;
     }
 }
 
@@ -127,7 +140,7 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     cluster.wait_ready();
     let (clients, full) = (Client::of(&cluster), &cluster.members[0]);
     let id = clients[0].status().await.expect("a status").header.expect("a header").member_id;
-    until("the first member leads", || async {
+    wait::until_async("the first member leads", async || {
         for client in &clients[1..] {
             let _ = client.move_leader(id).await;
         }
@@ -136,7 +149,7 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     .await;
     wait_for_reserves(&data_dir, &data_dir.join("member/wal")).await;
     let filler = fill(&disk);
-    until("another member leads", || async {
+    wait::until_async("another member leads", async || {
         clients[1].is_leader().await || clients[2].is_leader().await
     })
     .await;
@@ -162,7 +175,7 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     request.metadata_mut().insert("hasleader", "true".parse().expect("a header value"));
     let mut watches = pb::watch_client::WatchClient::new(crate::harness::channel(&full.client()));
     let first = async { watches.watch(request).await?.into_inner().message().await };
-    let ended = tokio::time::timeout(super::LIMIT, first).await.expect("the watch does not stall");
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, first).await.expect("the watch does not stall");
     assert_eq!(ended.expect_err("the member gets no events").message(), "etcdserver: no leader");
     let file = cluster.dir.path().join("behind.db").display().to_string();
     crate::keyspaces::ctl(full, &["snapshot", "save", &file]).fails("is behind the cluster");
@@ -174,7 +187,10 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     assert!(diagnosis.contains("the disk that holds its store needs"), "{diagnosis}");
 
     std::fs::remove_file(filler).expect("it is there");
-    until("it accepts writes again", || async { clients[0].put("again", "v").await.is_ok() }).await;
+    wait::until_async("it accepts writes again", async || {
+        clients[0].put("again", "v").await.is_ok()
+    })
+    .await;
     let (key, range_end) = ("k/".into(), "k0".into());
     let count = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
     assert_eq!(clients[0].range(count).await.expect("a range").count, 80);

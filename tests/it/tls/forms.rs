@@ -6,12 +6,13 @@ use super::pki::chains::{self, Chain, OK};
 use super::pki::probe::{self, Server};
 use super::pki::{ALT_NAMES, BASIC_CONSTRAINTS, Key, Spec, der, files, pem, tokens, unpem};
 use crate::harness::quorate;
-use crate::harness::{Cluster, CommandOutput, WAIT_TIMEOUT};
+use crate::harness::{Cluster, CommandOutput};
 use quorate::api::admission::tokens::Jwt;
 use quorate_raft::types::prng::Prng;
 use quorate_requires::requires;
+use quorate_test_support::wait;
 use rustls::HandshakeKind;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const BOTH_VERSIONS: &str = "1.2 1.3";
 
@@ -137,11 +138,7 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
         if (get(), get()) != (Some(HandshakeKind::Full), Some(HandshakeKind::Resumed)) {
             continue;
         }
-        let begun = Instant::now();
-        while get().is_some() {
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "the session outlives its CA");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        wait::until("the session ends with its CA", || get().is_none());
         return server.member.wait_for_log(&["CN=root", "issuer's certificate expired at"]);
     }
     panic!("no session was resumed:\n{}", server.member.log_text());
