@@ -5,11 +5,12 @@ mod slow_source;
 mod two_writers;
 
 use crate::harness::{
-    Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, is_quorate, quorate,
+    Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, quorate,
 };
 use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Subject};
+use quorate_test_support::wait;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -30,16 +31,11 @@ fn ok(member: &Member, line: &str) -> String {
 
 /// Repeats a command until its output contains `text`.
 #[track_caller]
-fn until(member: &Member, line: &str, text: &str) {
-    let begun = Instant::now();
-    loop {
+fn wait_for_output(member: &Member, line: &str, text: &str) {
+    wait::until(&format!("{line} prints {text:?}"), || {
         let ran = ctl(member, line);
-        if ran.stdout.contains(text) {
-            return;
-        }
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{line}: no {text:?} in {ran:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        wait::require(ran.stdout.contains(text), || format!("{ran:?}"))
+    });
 }
 
 fn etcd(flags: &[&str]) -> Cluster {
@@ -90,7 +86,7 @@ fn raise(member: &Member, alarm: &str) {
     assert!(post(member, "maintenance/alarm", &request).contains(alarm));
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn the_page_on_migration() {
     let etcd = etcd_server();
@@ -98,18 +94,15 @@ fn the_page_on_migration() {
     run_script("live-migration", &commands("migration.md"), "127.3.66", &[beside]);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_page_on_standbys() {
     run_page("recovery/standby.md", "127.3.67");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
-    if !is_quorate() {
-        return;
-    }
     let (mut source, target) = (etcd(&[]), Cluster::start("target", 1, &[]));
     let dir = source.dir.path().to_path_buf();
     let (ca, other) = ["ca", "other"].map(|name| CertificateAuthority::new(&dir, name)).into();
@@ -124,7 +117,7 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
     old.start();
     let (old, new) = (&*old, &target.members[0]);
     let tls = format!("--cacert={ca} --cert={certificate} --key={key}");
-    until(old, &format!("{tls} put shop/a 1"), "OK");
+    wait_for_output(old, &format!("{tls} put shop/a 1"), "OK");
     for line in [
         "user add root:hunter2-hunter2",
         "user grant-role root root",
@@ -209,12 +202,9 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
     migrate("abort").fails("cannot be undone");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn limits_that_are_too_small_are_refused() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&["--max-txn-ops=200", "--max-request-bytes=2000000"]));
     let line = format!("migrate start --source-endpoints={}", source.endpoints());
     for _ in 0..10 {
@@ -236,12 +226,9 @@ fn limits_that_are_too_small_are_refused() {
     ok(&target.members[0], &format!("--keyspace=new {line}"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     let (mut source, mut target) = (started(etcd(&[])), Cluster::start("target", 1, &[]));
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     for line in ["put kept 1", "put gone 2", "put changed 3"] {
@@ -256,7 +243,7 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
         ok(old, line);
     }
     new.start();
-    until(new, "migrate status", "equal at revision 8");
+    wait_for_output(new, "migrate status", "equal at revision 8");
     let all = "get a z";
     let expected = ok(old, all);
     assert_eq!(ok(new, all), expected);
@@ -265,8 +252,8 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(new, "migrate status", "diverged");
-    until(new, "diagnose -w json", "migration-diverged");
+    wait_for_output(new, "migrate status", "diverged");
+    wait_for_output(new, "diagnose -w json", "migration-diverged");
     assert_eq!(ok(new, &format!("{all} --consistency=s")), expected);
     ctl(new, "migrate promote --source-lost").fails("not lost");
     old.kill();
@@ -275,12 +262,9 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     assert!(ok(new, "put own write -w json").contains("\"revision\":1000000009"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_etcd_is_not_asked_for_a_hash_until_it_is_fenced() {
-    if !is_quorate() {
-        return;
-    }
     let (source, target) = (started(etcd(&[])), Cluster::start("target", 1, &[]));
     let (old, new) = (&source.members[0], &target.members[0]);
     let value = "dnZ2".repeat(300_000);
@@ -294,39 +278,35 @@ fn a_large_etcd_is_not_asked_for_a_hash_until_it_is_fenced() {
         metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().to_string()
     };
     ok(new, &format!("migrate start --source-endpoints={}", old.client()));
-    until(new, "migrate status", "equal at revision 21");
+    wait_for_output(new, "migrate status", "equal at revision 21");
     assert_eq!(hashes(), "0");
     ok(new, "migrate switch --ignore-other-clients");
     assert_eq!(hashes(), "1");
 }
 
+#[requires(quorate)]
 #[test]
 fn a_source_that_has_lost_a_compaction_is_reported() {
-    if !is_quorate() {
-        return;
-    }
     let [mut source, mut target] = ["source", "target"].map(|name| Cluster::start(name, 1, &[]));
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     for line in ["put a 1", "put b 1", "compaction 2"] {
         ok(old, line);
     }
     ok(new, &format!("migrate start --source-endpoints={}", old.client()));
-    until(new, "migrate status", "equal at revision 3");
+    wait_for_output(new, "migrate status", "equal at revision 3");
     new.kill();
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(old, "put a 2", "OK");
+    wait_for_output(old, "put a 2", "OK");
     ok(old, "put b 1");
     new.start();
-    until(new, "migrate status", "diverged");
+    wait_for_output(new, "migrate status", "diverged");
 }
 
+#[requires(quorate)]
 #[test]
 fn a_standby_switches_nothing_after_an_abort_or_while_a_keyspace_is_deleted() {
-    if !is_quorate() {
-        return;
-    }
     let [source, target] = ["source", "target"].map(|name| Cluster::start(name, 1, &[]));
     let (old, new) = (&source.members[0], &target.members[0]);
     for name in ["kept", "gone"] {
@@ -347,11 +327,11 @@ fn a_standby_switches_nothing_after_an_abort_or_while_a_keyspace_is_deleted() {
     ok(old, "put still writable");
 
     ok(old, "keyspace delete gone");
-    until(new, "migrate status", "has deleted keyspace gone");
+    wait_for_output(new, "migrate status", "has deleted keyspace gone");
     ctl(new, "migrate promote --all-keyspaces").fails("nothing was switched");
     ok(old, "--keyspace=kept put still writable");
     ok(new, "keyspace delete gone");
-    until(new, "migrate promote --all-keyspaces", "stop the source");
+    wait_for_output(new, "migrate promote --all-keyspaces", "stop the source");
     ctl(old, "--keyspace=kept put fenced write").fails("corrupt");
-    until(old, "diagnose -w json", "the alarm is its fence");
+    wait_for_output(old, "diagnose -w json", "the alarm is its fence");
 }

@@ -3,12 +3,13 @@
 //! that. The steps use both etcd's tools and Quorate's, on three members with separate IP
 //! addresses, once without TLS and once with it.
 
-use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, is_quorate, tools};
+use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, tools};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Pair, Subject};
+use quorate_test_support::wait::{self, Wait};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -108,16 +109,11 @@ impl Hosts {
     }
     /// Waits until every member serves reads.
     fn wait(&self) {
-        let begun = Instant::now();
-        loop {
+        Wait::within(WAIT_TIMEOUT).until("every member is healthy", || {
             let health = self.ours(&["endpoint", "health"]);
-            if health.code == 0 {
-                return;
-            }
-            let log = || self.hosts[0].member.log_text();
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "{health:?}\n{}", log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let seen = || format!("{health:?}\n{}", self.hosts[0].member.log_text());
+            wait::require(health.code == 0, seen)
+        });
     }
 
     fn run(&self, mut command: Command, args: &[&str]) -> CommandOutput {
@@ -225,9 +221,6 @@ pub fn linked(name: &str) -> PathBuf {
 }
 
 fn follow_runbook(name: &str, with_certificates: bool) {
-    if !is_quorate() {
-        return;
-    }
     // Steps 1 to 3: create the cluster and inspect it.
     let mut hosts = Hosts::new(name, with_certificates);
     hosts.start();
@@ -342,13 +335,13 @@ fn follow_runbook(name: &str, with_certificates: bool) {
     assert_eq!(hosts.both(&["get", "foo"]), "foo\nwith all\n");
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_runbook_works_without_tls() {
     follow_runbook("runbook", false);
 }
 
-#[requires(etcdctl)]
+#[requires(quorate, etcdctl)]
 #[test]
 fn the_runbook_works_with_tls() {
     follow_runbook("runbook-tls", true);
@@ -356,11 +349,9 @@ fn the_runbook_works_with_tls() {
 
 /// A restore derives the cluster and member IDs from the peer URLs and the cluster token. Checks
 /// them against the IDs in the operator's runbook that this file follows.
+#[requires(quorate)]
 #[test]
 fn ids_follow_from_addresses_and_token() {
-    if !is_quorate() {
-        return;
-    }
     let cluster = Cluster::start("vectors", 1, &[]);
     let dir = cluster.dir.path();
     let file = dir.join("snapshot.db");

@@ -49,12 +49,9 @@ fn get(member: &Member, token: &str, key: &'static str) -> String {
     got.map_or_else(|status| status.message().replace("etcdserver: ", ""), |_| "ok".into())
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_deletion_comes_in_one_response() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -63,16 +60,13 @@ fn a_large_deletion_comes_in_one_response() {
     let sent = || counted(old, "grpc_server_msg_sent_total", "Watch");
     let before = sent();
     ok(old, "del --prefix k/");
-    until(new, "get --prefix k/ --count-only -w fields", "\"Count\" : 0");
+    wait_for_output(new, "get --prefix k/ --count-only -w fields", "\"Count\" : 0");
     assert_eq!(sent() - before, 1.0);
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn forwarded_responses_share_one_budget() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -94,12 +88,9 @@ fn forwarded_responses_share_one_budget() {
     assert!(ok(old, "get z -w json").contains("\"version\":5"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn leases_are_renewed_through_a_grpc_proxy() {
-    if !is_quorate() {
-        return;
-    }
     let (source, mut proxies) = (started(etcd(&[])), etcd(&[]));
     let (old, proxy) = (&source.members[0], &mut proxies.members[0]);
     let (to, own, dir) = (old.client(), proxy.client(), proxy.data_dir.display());
@@ -108,7 +99,7 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     );
     proxy.args = line.split(' ').map(String::from).collect();
     proxy.start();
-    until(proxy, "put through proxy", "OK");
+    wait_for_output(proxy, "put through proxy", "OK");
     let target = follower(proxy, "");
     ok(&target.members[0], "migrate forward");
     post(old, "lease/grant", r#"{"ID":7,"TTL":60}"#);
@@ -117,17 +108,14 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     }
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn clients_are_seen_through_a_separate_http_port() {
-    if !is_quorate() {
-        return;
-    }
     let url = format!("http://127.0.0.1:{}", free_port());
     let mut source = etcd(&[&format!("--listen-client-http-urls={url}")]);
     let old = &mut source.members[0];
     old.start();
-    until(old, "put a 1", "OK");
+    wait_for_output(old, "put a 1", "OK");
     let target = follower(old, "");
     let new = &target.members[0];
     ctl(new, "migrate switch").fails("add a URL at which it serves /metrics");
@@ -135,12 +123,9 @@ fn clients_are_seen_through_a_separate_http_port() {
     ok(new, "migrate switch");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let old = &source.members[0];
     runtime().block_on(async {
@@ -151,7 +136,7 @@ fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
     });
     let target = follower(old, "");
     let new = &target.members[0];
-    until(new, "migrate status", "equal at");
+    wait_for_output(new, "migrate status", "equal at");
     assert_eq!(calls(old, "LeaseTimeToLive"), 0.0);
     let left = |member| {
         let shown = ok(member, "lease timetolive 1 -w json");
@@ -166,12 +151,9 @@ fn many_leases_are_not_read_again_and_long_ones_keep_their_time() {
     assert!(ok(new, "lease keep-alive --once 1").contains("TTL(3600)"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn enabling_auth_neither_locks_the_keyspace_out_nor_leaves_it_open() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&["--bcrypt-cost=4"]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -187,18 +169,14 @@ fn enabling_auth_neither_locks_the_keyspace_out_nor_leaves_it_open() {
     ok(new, "auth enable");
     ok(new, "--user=root:p put k other");
 
-    let begun = Instant::now();
-    while ctl(&bystander.members[0], "get k --consistency=s").code == 0 {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "anybody can read");
-    }
+    wait::until("anonymous reads are refused", || {
+        ctl(&bystander.members[0], "get k --consistency=s").code != 0
+    });
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn one_token_works_on_both_sides() {
-    if !is_quorate() {
-        return;
-    }
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
@@ -229,12 +207,9 @@ fn one_token_works_on_both_sides() {
     assert_eq!(get(new, &admin, "other"), "invalid auth token");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_jwt_of_the_source_works_without_its_key() {
-    if !is_quorate() {
-        return;
-    }
     let dir = crate::harness::TempDir::new("jwt");
     let key = dir.path().join("key");
     std::fs::write(&key, "a secret of some length").unwrap();
@@ -254,30 +229,22 @@ fn a_jwt_of_the_source_works_without_its_key() {
     assert_eq!(get(old, &log_in(new, "ann"), "ann"), "ok");
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn a_revoked_permission_needs_no_snapshot() {
-    if !is_quorate() {
-        return;
-    }
     let source = etcd_with_users(&[]);
     let target = follower(&source.members[0], "--source-user=admin:p");
     let (old, new) = (&source.members[0], &target.members[0]);
-    let (token, begun) = (log_in(new, "ann"), Instant::now());
+    let token = log_in(new, "ann");
     ok(old, "--user=root:p role revoke-permission ann ann");
-    while get(new, &token, "ann") != "permission denied" {
-        assert!(begun.elapsed() < WAIT_TIMEOUT);
-    }
+    wait::until("the permission is revoked", || get(new, &token, "ann") == "permission denied");
     ok(new, "--user=root:p migrate switch --ignore-other-clients");
     assert_eq!(calls(old, "Snapshot"), 1.0);
 }
 
-#[requires(etcd_35)]
+#[requires(quorate, etcd_35)]
 #[test]
 fn the_sources_trouble_and_refusals_reach_the_client() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &target.members[0]);
@@ -298,8 +265,8 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     let code = |path| http_get(&new.client(), path).unwrap().0;
     for (alarm, error) in [("NOSPACE", "space exceeded"), ("CORRUPT", "corrupt cluster")] {
         raise(old, alarm);
-        until(new, "migrate status", alarm);
-        until(new, "diagnose -w json", "migration-source-alarm");
+        wait_for_output(new, "migrate status", alarm);
+        wait_for_output(new, "diagnose -w json", "migration-source-alarm");
         ctl(new, "put a 1").fails(error);
         assert_eq!(code("/health"), 503);
     }
@@ -308,11 +275,9 @@ fn the_sources_trouble_and_refusals_reach_the_client() {
     assert_eq!([code("/readyz/linearizable_read"), code("/livez")], [503, 200]);
 }
 
+#[requires(quorate)]
 #[test]
 fn a_standby_forwards_tenants_that_have_users_or_are_suspended() {
-    if !is_quorate() {
-        return;
-    }
     let flags = ["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"];
     let target = Cluster::start("target", 1, &flags);
     let (source, tenant_port) = Cluster::with_keyspace("source", &["--bcrypt-cost=4"]);
@@ -353,18 +318,15 @@ fn a_standby_forwards_tenants_that_have_users_or_are_suspended() {
 }
 
 /// Only an etcd before 3.4.34 or 3.5.16 drops that deletion from a watch.
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_deletion_at_the_compact_revision_arrives() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let mut target = follower(&source.members[0], "");
     let (old, new) = (&mut source.members[0], &mut target.members[0]);
     ok(old, "put old 1");
     ok(old, "compaction 2 --physical");
-    until(new, "endpoint hashkv -w json", "\"compact_revision\":2");
+    wait_for_output(new, "endpoint hashkv -w json", "\"compact_revision\":2");
     new.kill();
     post(
         old,
@@ -373,16 +335,13 @@ fn a_deletion_at_the_compact_revision_arrives() {
     );
     ok(old, "compaction 3 --physical");
     new.start();
-    until(new, "get new", "new");
+    wait_for_output(new, "get new", "new");
     assert_eq!(ok(new, "get old"), "");
 }
 
-#[requires(etcd, mount)]
+#[requires(quorate, etcd, mount)]
 #[test]
 fn the_check_of_the_disk_counts_etcds_free_pages() {
-    if !is_quorate() {
-        return;
-    }
     let (source, mut target) = (started(etcd(&[])), Cluster::prepare("target", 1, &[]));
     let old = &source.members[0];
     fill(old, 60, 3, 1_000_000);
@@ -401,12 +360,9 @@ fn the_check_of_the_disk_counts_etcds_free_pages() {
         .fails("Defragmenting etcd shrinks its snapshot");
 }
 
-#[requires(etcd, etcdctl)]
+#[requires(quorate, etcd, etcdctl)]
 #[test]
 fn a_killed_lease_holder_is_no_client() {
-    if !is_quorate() {
-        return;
-    }
     let source = started(etcd(&[]));
     let old = &source.members[0];
     post(old, "lease/grant", r#"{"ID":7,"TTL":600}"#);
@@ -417,19 +373,16 @@ fn a_killed_lease_holder_is_no_client() {
     ok(&follower(old, "").members[0], "migrate switch");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_large_source_is_compared_without_a_hash() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let old = &mut source.members[0];
     ok(old, "put early original-value");
     fill(old, 20, 3, 1_000_000);
     let mut target = follower(old, "");
     let new = &mut target.members[0];
-    until(new, "migrate status", "equal at");
+    wait_for_output(new, "migrate status", "equal at");
     assert_eq!(calls(old, "HashKV"), 0.0);
     new.kill();
     old.kill();
@@ -440,17 +393,14 @@ fn a_large_source_is_compared_without_a_hash() {
     }
     std::fs::write(file, bytes).unwrap();
     old.start();
-    until(old, "get early", "Original-value");
+    wait_for_output(old, "get early", "Original-value");
     new.start();
-    until(new, "migrate status", "diverged");
+    wait_for_output(new, "migrate status", "diverged");
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let (dir, old) = (source.dir.path().join("backup"), &mut source.members[0]);
     let line = format!("utl backup run {} --once --endpoints={}", dir.display(), old.client());
@@ -473,18 +423,15 @@ fn a_backup_hashes_no_large_etcd_and_notices_that_its_log_went_back() {
     old.kill();
     std::fs::remove_dir_all(&old.data_dir).unwrap();
     old.start();
-    until(old, "put other 1", "OK");
+    wait_for_output(old, "put other 1", "OK");
     fill(old, 30, 5, 0);
     ok(old, "compaction 32 --physical");
     assert!(back_up().contains("its Raft index is"));
 }
 
-#[requires(etcd)]
+#[requires(quorate, etcd)]
 #[test]
 fn maintenance_calls_show_the_alarms_of_the_source() {
-    if !is_quorate() {
-        return;
-    }
     let mut source = started(etcd(&[]));
     let target = follower(&source.members[0], "");
     let old = &mut source.members[0];
@@ -494,7 +441,7 @@ fn maintenance_calls_show_the_alarms_of_the_source() {
     raise(old, "NOSPACE");
     assert_eq!(ok(new, "alarm list"), ok(old, "alarm list"));
     assert!(!post(new, "maintenance/alarm", r#"{"alarm":"CORRUPT"}"#).contains("NOSPACE"));
-    until(new, "endpoint status", "alarm:NOSPACE");
+    wait_for_output(new, "endpoint status", "alarm:NOSPACE");
     ctl(new, "defrag").fails("only this member was defragmented");
 
     // The keyspace's own alarm is cleared, although the command fails.
@@ -506,5 +453,5 @@ fn maintenance_calls_show_the_alarms_of_the_source() {
 
     old.kill();
     ctl(new, "alarm list --command-timeout=60s").fails("does not respond");
-    until(new, "endpoint status", "does not respond");
+    wait_for_output(new, "endpoint status", "does not respond");
 }

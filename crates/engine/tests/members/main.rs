@@ -15,6 +15,7 @@ mod machine;
 mod neighbours;
 mod placement;
 mod quiescence;
+mod races;
 mod reconfiguration;
 mod restores;
 mod scenarios;
