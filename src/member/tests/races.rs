@@ -285,32 +285,39 @@ async fn an_abort_beside_the_end_of_a_switch_leaves_one_side_writable() {
     let (node, wire, members) = following().await;
 
     // The driver's last check finds its fence standing, but that answer arrives only once the fence
-    // is lifted. The operator hears of the lifting later still. The driver already has its
-    // connections, so the later ones are the operator's.
+    // is lifted. From then on, the alarm calls on later connections stall. These are the operator's,
+    // and those with which a keyspace that has taken over would restore its fence.
     let source = wire.source.clone();
-    let first_of_operator = wire.dialled.load(SeqCst);
-    let is_checking = AtomicBool::new(false);
-    wire.delay(move |part, method, number| {
-        if method != "Alarm" {
-            return false;
-        }
-
-        let is_fenced = !source.view().alarms(None).is_empty();
-        let is_operator = number >= first_of_operator;
-        match part {
-            Part::Request => {
-                is_checking.fetch_or(is_fenced && !is_operator, SeqCst);
-                false
+    let is_fenced = move || !source.view().alarms(None).is_empty();
+    let drivers_connections = Arc::new(AtomicUsize::new(usize::MAX));
+    let is_checking = Arc::new(AtomicBool::new(false));
+    wire.delay({
+        let is_fenced = is_fenced.clone();
+        let drivers_connections = drivers_connections.clone();
+        let is_checking = is_checking.clone();
+        move |part, method, number| {
+            if method != "Alarm" {
+                return false;
             }
-            Part::Response if is_operator => !is_fenced,
-            Part::Response => is_fenced && is_checking.load(SeqCst),
+            if number >= drivers_connections.load(SeqCst) {
+                return !is_fenced();
+            }
+
+            if part == Part::Request && is_fenced() {
+                is_checking.store(true, SeqCst);
+            }
+            part == Part::Response && is_fenced() && is_checking.load(SeqCst)
         }
     });
+
     begin_switch(&node).await;
+    wait_within(WAIT_TIMEOUT, "the driver checks its fence", || is_checking.load(SeqCst)).await;
+    drivers_connections.store(wire.dialled.load(SeqCst), SeqCst);
 
     // Either the abort or the switch may win.
     let network = async {
         pause(&node, 1_000).await;
+        assert!(node.has_source() || is_fenced(), "the keyspace has taken over without a fence");
         wire.delay(|_, _, _| false);
     };
     let _ = join(operator::abort(&node), network).await;
