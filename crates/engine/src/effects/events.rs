@@ -43,10 +43,26 @@ pub enum Event {
         /// remaining voters are not a quorum.
         unreachable: Vec<NodeId>,
     },
-    /// This leader has begun to hand the group to the voter `to`.
-    LeaderTransferBegun { group: GroupId, to: NodeId, reason: TransferReason },
-    /// The voter `to` should lead the group, but this leader keeps it for another `for_ms`.
-    LeaderTransferPostponed { group: GroupId, to: NodeId, for_ms: u64, delay: TransferDelay },
+    /// This leader has begun to hand the group to another voter.
+    LeaderTransferBegun {
+        /// The group that is handed over.
+        group: GroupId,
+        /// The voter that is to lead.
+        to: NodeId,
+        /// Why it is to lead.
+        reason: TransferReason,
+    },
+    /// Another voter should lead the group, but this leader keeps it for now.
+    LeaderTransferPostponed {
+        /// The group that is kept.
+        group: GroupId,
+        /// The voter that should lead.
+        to: NodeId,
+        /// Milliseconds until the leader decides again.
+        for_ms: u64,
+        /// Why the voter has to wait.
+        delay: TransferDelay,
+    },
     /// A member was added to the cluster.
     MemberAdded(Member),
     /// A member was removed from the cluster.
