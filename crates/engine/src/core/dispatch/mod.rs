@@ -229,11 +229,17 @@ impl<M: StateMachine> Core<M> {
     /// Carries out what a part has just decided.
     #[inline]
     fn carry_out(&mut self) {
+        // Most calls find nothing to do. Without the recursion, this much can be inlined.
         if !self.decisions.is_empty() {
-            for decision in self.decisions.take() {
-                self.execute(decision);
-                self.carry_out();
-            }
+            self.execute_all();
+        }
+    }
+
+    #[inline(never)]
+    fn execute_all(&mut self) {
+        for decision in self.decisions.take() {
+            self.execute(decision);
+            self.carry_out();
         }
     }
 

@@ -127,12 +127,7 @@ impl<Q, A> Proposals<Q, A> {
     /// Takes the command `seq` out of the batch that began with `first`. The last command ends the batch.
     #[inline]
     pub(super) fn leave_batch(&mut self, seq: u64, first: u64) -> Ended {
-        let left = self.table.update(first, |request| {
-            let batch = request.batch.as_mut().expect("the command is in a batch");
-            batch.waiting -= 1;
-            (request.group, batch.waiting)
-        });
-        let (group, waiting) = left.expect("a batch outlives its commands");
+        let (group, waiting) = self.table.end_batched_command(first);
 
         let request = if waiting == 0 { self.remove(first) } else { None };
         let released_bytes = request.map_or(0, |request| request.growth_bytes);

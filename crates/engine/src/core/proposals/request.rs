@@ -164,6 +164,16 @@ impl<Q, A> Table<Q, A> {
         self.requests.get_mut(&seq).map(|request| &mut request.kind)
     }
 
+    /// Counts one command of the batch `seq` as ended. Returns the batch's group, and how many of its
+    /// commands still wait. The totals stay the same until the batch is removed.
+    #[inline]
+    pub fn end_batched_command(&mut self, seq: u64) -> (GroupId, usize) {
+        let request = self.requests.get_mut(&seq).expect("a batch outlives its commands");
+        let batch = request.batch.as_mut().expect("the command is in a batch");
+        batch.waiting -= 1;
+        (request.group, batch.waiting)
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Request<Q, A>)> {
         self.requests.iter().map(|(seq, request)| (*seq, request))
     }
