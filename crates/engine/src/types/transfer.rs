@@ -5,7 +5,7 @@
 pub enum TransferReason {
     Requested,
 
-    // The leader is unfit. `Core::unfitness` has the conditions.
+    // The leader is unfit. `core/dispatch/leaders.rs` has the conditions.
     Stopping,
     Leaving,
     Diverged,

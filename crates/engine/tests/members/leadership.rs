@@ -59,6 +59,21 @@ fn an_operators_choice_holds_for_ten_minutes() {
 }
 
 #[test]
+fn of_two_requests_at_once_the_one_that_succeeds_holds() {
+    let (mut cluster, preferred, [first, second]) = with_preferred_leader();
+
+    // The second request replaces the first, whose target is already about to campaign.
+    cluster.cut(preferred, second);
+    let [token, _] = [first, second]
+        .map(|to| cluster.ask(preferred, |token| Action::Transfer { group: ROOT, token, to }));
+    cluster.wait(token).unwrap();
+    cluster.heal();
+
+    cluster.run(10_000);
+    assert_eq!(cluster.leader(ROOT), Some(first));
+}
+
+#[test]
 fn a_chosen_leader_still_hands_over_when_it_stops() {
     let (mut cluster, preferred, [to, _]) = with_preferred_leader();
     cluster.call(preferred, |token| Action::Transfer { group: ROOT, token, to }).unwrap();

@@ -34,8 +34,8 @@ struct Group {
     led_since_ms: (u64, u64),
     /// When an operator has last asked for each member as the leader.
     asked_ms: BTreeMap<NodeId, u64>,
-    /// The member of the latest request that this member has certainly taken up, and the time.
-    chosen: Option<(NodeId, u64)>,
+    /// The same, for the requests that this member has certainly taken up.
+    chosen_ms: BTreeMap<NodeId, u64>,
     /// The target of this member's latest optional transfer, until another member leads.
     offered_to: Option<NodeId>,
     /// Whether the present leader has the group from an optional transfer of this member.
@@ -56,14 +56,12 @@ fn hold_ms() -> u64 {
 impl Transfers {
     /// Records an operator's request for `member`, which the core may yet refuse or drop.
     pub fn on_asked(&mut self, now_ms: u64, group: GroupId, member: NodeId) {
-        let seen = self.0.entry(group).or_default();
-        seen.asked_ms.insert(member, now_ms);
-        seen.chosen = None;
+        self.0.entry(group).or_default().asked_ms.insert(member, now_ms);
     }
 
     pub fn on_chosen(&mut self, now_ms: u64, group: GroupId, member: NodeId) {
         self.on_asked(now_ms, group, member);
-        self.0.entry(group).or_default().chosen = Some((member, now_ms));
+        self.0.entry(group).or_default().chosen_ms.insert(member, now_ms);
     }
 
     pub fn on_transfer(&mut self, group: GroupId, term: Term) {
@@ -116,8 +114,7 @@ impl Transfers {
 
         // A choice that has arrived in this iteration may have come too late.
         let (led_from_ms, led_by_ms) = seen.led_since_ms;
-        if let Some((member, chosen_ms)) = seen.chosen
-            && member == node
+        if let Some(&chosen_ms) = seen.chosen_ms.get(&node)
             && chosen_ms < iteration.began_ms
             && led_by_ms <= chosen_ms + iteration.request_ms
         {

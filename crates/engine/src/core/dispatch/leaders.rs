@@ -182,7 +182,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn on_leader_chosen(&mut self, group: GroupId, member: NodeId) {
-        if self.groups.contains_key(&group) {
+        let is_known =
+            member == self.facts.node() || self.facts.cluster.members.contains_key(&member);
+        if is_known && self.groups.contains_key(&group) {
             self.leadership.history.on_chosen(self.facts.now_ms, group, member);
         }
     }

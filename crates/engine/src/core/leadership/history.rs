@@ -32,7 +32,9 @@ pub struct History {
     /// The term of each leader that is handing its group over.
     transferred_in: BTreeMap<GroupId, Term>,
     losses: BTreeMap<(GroupId, NodeId), Losses>,
-    requests: BTreeMap<GroupId, Request>,
+    /// When an operator has last asked for each member as a group's leader. Of two requests at the same
+    /// time, either may succeed, so one does not replace the other.
+    asked_ms: BTreeMap<(GroupId, NodeId), u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,37 +53,30 @@ impl Losses {
     }
 }
 
-/// An operator's latest request for a group's leader.
-#[derive(Clone, Copy, Debug)]
-struct Request {
-    member: NodeId,
-    asked_ms: u64,
-}
-
 impl History {
     pub fn on_chosen(&mut self, now_ms: u64, group: GroupId, member: NodeId) {
-        self.requests.insert(group, Request { member, asked_ms: now_ms });
+        self.asked_ms.insert((group, member), now_ms);
     }
 
-    /// Returns the request that has made or kept `member` the leader, which it has been since `since_ms`.
-    fn request_for(
+    /// Returns the time of the request that has made or kept `member` the leader, which it has been since
+    /// `since_ms`.
+    fn chosen_ms(
         &self,
         facts: &Facts,
         group: GroupId,
         member: NodeId,
         since_ms: u64,
-    ) -> Option<Request> {
-        let request = *self.requests.get(&group)?;
+    ) -> Option<u64> {
+        let asked_ms = *self.asked_ms.get(&(group, member))?;
 
         // A member that has taken over only after the request had timed out was simply elected.
-        let is_in_time = since_ms <= request.asked_ms + facts.config.request_ms();
-        (request.member == member && is_in_time).then_some(request)
+        (since_ms <= asked_ms + facts.config.request_ms()).then_some(asked_ms)
     }
 
     /// Returns until when an operator's choice of this leader holds, or 0 if there was none.
     pub fn held_until_ms(&self, facts: &Facts, group: &GroupState) -> u64 {
-        let request = self.request_for(facts, group.id(), facts.node(), group.led_since_ms);
-        request.map_or(0, |it| it.asked_ms + buggify::limit("leader-hold", HOLD_MS, 2_000))
+        let chosen_ms = self.chosen_ms(facts, group.id(), facts.node(), group.led_since_ms);
+        chosen_ms.map_or(0, |at_ms| at_ms + buggify::limit("leader-hold", HOLD_MS, 2_000))
     }
 
     /// Records that the leader of `term` is handing the group over.
@@ -106,7 +101,7 @@ impl History {
         let loser = self.vacated_by.remove(&group.id()).unwrap_or(before);
         let is_transfer = self.transferred_in.remove(&group.id()) == Some(group.soft.term.prev());
         let is_requested =
-            self.request_for(facts, group.id(), group.leader(), facts.now_ms).is_some();
+            self.chosen_ms(facts, group.id(), group.leader(), facts.now_ms).is_some();
         if loser.is_none() || loser == group.leader() || is_requested {
             return;
         }
@@ -136,9 +131,9 @@ impl History {
     pub fn forget(&mut self, group: GroupId) {
         self.vacated_by.remove(&group);
         self.transferred_in.remove(&group);
-        self.requests.remove(&group);
 
         let of_group = (group, NodeId::NONE)..=(group, NodeId(u64::MAX));
+        self.asked_ms.extract_if(of_group.clone(), |_, _| true).for_each(drop);
         self.losses.extract_if(of_group, |_, _| true).for_each(drop);
     }
 }
