@@ -74,6 +74,8 @@ impl<M: StateMachine> Core<M> {
             out: Vec::new(),
             outbox: Default::default(),
             roles: Vec::new(),
+
+            // The parts.
             proposals: Proposals::new(),
             read_rounds: ReadRounds::new(config.origin),
             leadership: Default::default(),
@@ -202,6 +204,8 @@ impl<M: StateMachine> Core<M> {
             }
             Action::StoreSpace(space) => self.disk.on_store_measured(space),
             Action::Defragmented => self.on_defragmented(),
+
+            // From the same workers, about snapshots and repairs.
             Action::SnapshotReady { group, to, meta } => {
                 self.on_snapshot_pinned(group, to, Some(meta))
             }

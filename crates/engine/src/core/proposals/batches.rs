@@ -60,7 +60,7 @@ impl<Q, A> Proposals<Q, A> {
         self.open_batches.push(group);
     }
 
-    /// Appends a command to the group's open request, and returns whether there is one with room for it.
+    /// Appends a command to the group's open request, and returns whether there is one that it fits into.
     #[inline]
     pub fn join(
         &mut self,
