@@ -140,6 +140,10 @@ impl Tasks for SimTasks {
         tasks::Threads { apply: self.apply_threads }
     }
 
+    fn owes_disk_time(&self) -> bool {
+        self.sim_process.debt_us.load(Ordering::Relaxed) >= DEBT_MIN_US
+    }
+
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         let (task, handle) = tasks::supervise(detect_busy_loop(name, &self.sim_process, task));
         match kind {

@@ -35,6 +35,21 @@ pub trait Tasks: Send + Sync {
     fn threads(&self) -> Threads {
         Threads::default()
     }
+
+    /// Returns whether the calling task's disk operations have returned before their time is over.
+    /// Only a simulated disk does that, because it cannot block a thread.
+    #[doc(hidden)]
+    fn owes_disk_time(&self) -> bool {
+        false
+    }
+}
+
+/// Lets the time of a simulated disk's operations pass. A dedicated task awaits this before it acts
+/// on their results. With a real disk, it returns at once.
+pub(crate) async fn wait_for_disk(tasks: &dyn Tasks) {
+    if tasks.owes_disk_time() {
+        yield_now().await;
+    }
 }
 
 /// How many threads share each kind of work. 0 follows `Tasks::cores`.

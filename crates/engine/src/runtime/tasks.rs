@@ -30,6 +30,7 @@ use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::{Effect, publish};
 use crate::effects::events::Event;
 use crate::io::threads::LIMIT_HINT;
+use crate::io::tasks::wait_for_disk;
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
@@ -270,6 +271,13 @@ impl<F: Frontend> StoreTask<F> {
         }
     }
 
+    async fn step(&mut self) -> Result<(), StorageError> {
+        let effects = self.worker.step()?;
+        wait_for_disk(&*self.router.shared.io.tasks).await;
+        self.router.execute_all(effects);
+        Ok(())
+    }
+
     async fn run_loop(&mut self) -> Result<(), StorageError> {
         let clock = self.router.shared.io.clock.clone();
         let mut inbox = Vec::new();
@@ -298,7 +306,7 @@ impl<F: Frontend> StoreTask<F> {
                 F::observe(&self.router.shared, Observation::Installing(step));
             }
             if !matches!(self.worker.next(), Some(StoreStep::Checkpoint)) {
-                self.router.execute_all(self.worker.step()?);
+                self.step().await?;
                 continue;
             }
 
@@ -306,7 +314,7 @@ impl<F: Frontend> StoreTask<F> {
             let is_late = now - *began.get_or_insert(now) >= PACING_MAX;
             let is_paced = !is_late && !self.router.is_save_urgent.load(Ordering::Relaxed);
             let ends_chunk = self.worker.set_gentle(is_paced);
-            self.router.execute_all(self.worker.step()?);
+            self.step().await?;
             chunk_time += clock.now() - now;
 
             began = began.filter(|_| self.worker.is_saving());

@@ -10,6 +10,7 @@ use super::{LogEnds, Router};
 use crate::core::Core;
 use crate::effects::action::Action;
 use crate::effects::effect::Effect;
+use crate::io::tasks::wait_for_disk;
 use crate::io::{TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::runtime::shared::{ExitReason, lock};
@@ -96,8 +97,8 @@ impl<F: Frontend> CoreTask<F> {
                 next_tick = now + tick;
             }
 
-            is_busy = self.iterate()?;
-            self.run_wal_jobs()?;
+            is_busy = self.iterate().await?;
+            self.run_wal_jobs().await?;
             shared.iterations.fetch_add(1, Ordering::Relaxed);
 
             if is_tick {
@@ -105,6 +106,7 @@ impl<F: Frontend> CoreTask<F> {
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
                 let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
                 self.maintain_wal(appended - before)?;
+                wait_for_disk(&*shared.io.tasks).await;
             }
         }
         Ok(())
@@ -112,7 +114,7 @@ impl<F: Frontend> CoreTask<F> {
 
     /// Handles the queued actions, and executes their effects except for the WAL jobs. Returns whether
     /// there were any effects.
-    fn iterate(&mut self) -> Result<bool, StorageError> {
+    async fn iterate(&mut self) -> Result<bool, StorageError> {
         self.router.shared.core.take(&mut self.inbox);
         for action in self.inbox.drain(..) {
             self.core.handle(action);
@@ -134,13 +136,14 @@ impl<F: Frontend> CoreTask<F> {
                     // The reports that came with the votes must outlast the new leader's entries.
                     if roles.iter().any(|soft| !soft.leader.is_none()) {
                         self.router.streams.save_history()?;
+                        wait_for_disk(&*self.router.shared.io.tasks).await;
                     }
                     self.publish_roles(&roles, &stepped);
                 }
                 effect => {
                     if let Effect::Stop(_) = &effect {
                         answered.wake();
-                        self.run_wal_jobs()?;
+                        self.run_wal_jobs().await?;
                     }
                     self.router.execute(effect, &mut answered);
                 }
@@ -153,7 +156,7 @@ impl<F: Frontend> CoreTask<F> {
     }
 
     /// Runs the pending WAL jobs, and passes their results to the core.
-    fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
+    async fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
         let shared = &self.router.shared;
         while let Some(job) = self.log.next() {
             let is_write = matches!(job, WalJob::Write(_));
@@ -161,6 +164,7 @@ impl<F: Frontend> CoreTask<F> {
             let began = shared.io.clock.now();
             let bytes_before = self.log.wal.appended_bytes();
             let result = self.log.step()?;
+            wait_for_disk(&*shared.io.tasks).await;
             let took = shared.io.clock.now() - began;
             if is_write {
                 let written = self.log.wal.appended_bytes() - bytes_before;
