@@ -106,6 +106,22 @@ fn no_lease_expires_while_a_renewal_waits_at_the_leader() {
 }
 
 #[test]
+fn a_forwarded_renewal_that_clears_a_checkpoint_does_not_wait_for_its_retry() {
+    let (mut cluster, leader) =
+        Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));
+    grant(&mut cluster, leader, 10);
+    cluster.run(3_000);
+    let follower = cluster.others(leader)[0];
+    assert!(cluster.view(follower, ROOT).leases().unwrap()[0].remaining_seconds > 0);
+
+    let began = cluster.now_ms();
+    let renewed = Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 10 });
+    assert_eq!(ask_about_lease(&mut cluster, follower, true), Ok(renewed));
+    assert!(cluster.now_ms() - began < 50);
+    assert_eq!(cluster.view(leader, ROOT).leases().unwrap()[0].remaining_seconds, 0);
+}
+
+#[test]
 fn a_new_leader_counts_no_lease_before_it_has_applied_what_was_decided_before_it() {
     let (mut cluster, leader) =
         Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));

@@ -218,11 +218,15 @@ impl CoreHooks<Keyspace> for KvExtension {
         let now = core.now_ms();
         let state = &mut core.group_mut(group).extension;
         (state.revision, state.compacted) = (changes.revision, changes.compact_revision);
+        let has_lease_changes = !changes.lease_changes.is_empty();
         state.leases.apply(changes.lease_changes, is_snapshot, now);
         if let Some(done) =
             state.compactor.as_mut().and_then(|compactor| compactor.compacted(now, state.compacted))
         {
             core.emit(Effect::Extension(KvEffect::AutoCompaction(group, done)));
+        }
+        if has_lease_changes {
+            leases::unblock(core, group);
         }
     }
 

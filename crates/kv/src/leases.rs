@@ -35,8 +35,19 @@ pub(super) struct GroupLeases {
     renewing: BTreeMap<LeaseAsker, (u64, Arc<[LeaseId]>)>,
     /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
     waited_ms: u64,
+    /// The requests that wait for a lease's revocation, or for the clearing of its checkpoint.
+    blocked: Vec<Blocked>,
     /// The term of this member's first request since `retry_in_new_term`.
     asked_in: Option<Term>,
+}
+
+/// A request that the leader can answer only after it has applied a change of a lease.
+#[derive(Debug)]
+struct Blocked {
+    asker: LeaseAsker,
+    ids: Arc<[LeaseId]>,
+    renew: bool,
+    since_ms: u64,
 }
 
 impl GroupLeases {
@@ -270,7 +281,7 @@ pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
         return acknowledge(core, group, asker, &ids);
     }
     if state.lessor.is_ending(lease) {
-        return unconfirmed(core, group, asker);
+        return block(core, group, asker, [lease].into(), false);
     }
     let (granted_seconds, remaining_seconds) =
         state.lessor.time_to_live(lease, now).unwrap_or((0, -1));
@@ -306,10 +317,10 @@ fn acknowledge(core: &mut Core, group: GroupId, asker: LeaseAsker, ids: &[LeaseI
         }
     }
     if ttls.len() < ids.len() {
-        return unconfirmed(core, group, asker);
+        return block(core, group, asker, ids.into(), true);
     }
     if !cleared.is_empty() {
-        return clear_checkpoint(core, group, asker, cleared, ttls);
+        return clear_checkpoint(core, group, asker, ids, cleared, ttls);
     }
     let outcome = match *ttls {
         [0] => LeaseOutcome::Known { granted_seconds: 0, remaining_seconds: -1 },
@@ -326,6 +337,7 @@ fn clear_checkpoint(
     core: &mut Core,
     group: GroupId,
     asker: LeaseAsker,
+    ids: &[LeaseId],
     remaining: Vec<(LeaseId, i64)>,
     ttls: Vec<i64>,
 ) {
@@ -339,10 +351,31 @@ fn clear_checkpoint(
         LeaseAsker::There(..) => {
             core.propose_for_query(group, &request, None, answer);
             // This keepalive was forwarded by a peer, and must not be acknowledged before the
-            // proposal above is applied. Make the peer retry until then.
-            unconfirmed(core, group, asker);
+            // proposal above is applied.
+            block(core, group, asker, ids.into(), true);
         }
     }
+}
+
+/// Sets a request aside until a lease of the group changes. If that takes long, its sender repeats it.
+fn block(core: &mut Core, group: GroupId, asker: LeaseAsker, ids: Arc<[LeaseId]>, renew: bool) {
+    let since_ms = core.now_ms();
+    leases(core, group).blocked.push(Blocked { asker, ids, renew, since_ms });
+    unconfirmed(core, group, asker);
+}
+
+/// Tries the blocked requests again, because a lease has changed.
+pub(super) fn unblock(core: &mut Core, group: GroupId) {
+    forget_repeated(core, group);
+    for Blocked { asker, ids, renew, .. } in std::mem::take(&mut leases(core, group).blocked) {
+        confirm(core, group, asker, ids, renew, core.now_ms());
+    }
+}
+
+/// Drops the blocked requests that their senders have repeated by now, or have given up.
+fn forget_repeated(core: &mut Core, group: GroupId) {
+    let now = core.now_ms();
+    leases(core, group).blocked.retain(|blocked| now < blocked.since_ms + ROUND_RETRY_MS);
 }
 
 fn reply(core: &mut Core, group: GroupId, asker: LeaseAsker, outcome: LeaseOutcome) {
@@ -388,6 +421,7 @@ pub(super) fn leadership_changed(core: &mut Core, group: GroupId, is_leader: boo
     let leads_from = core.replica(group).and_then(|replica| replica.leads_from());
     let state = leases(core, group);
     state.lessor.demote();
+    state.blocked.clear();
     state.timers_start_at = leads_from.filter(|_| is_leader);
     start_timers(core, group);
 }
@@ -419,6 +453,7 @@ fn leadership(core: &Core, group: GroupId) -> Option<LeaseLeader> {
 /// if it enters the log in a later term, because a new leader restarts all lease timers.
 pub(super) fn expire(core: &mut Core, group: GroupId) {
     let Some(leader) = leadership(core, group) else { return };
+    forget_repeated(core, group);
     let last = core.replica(group).expect("every group has a replica").last();
     if core.root().catalogue.phase(group) != Phase::Serving {
         // The keyspace is not serving clients, so they cannot renew their leases. Stop the timers.
