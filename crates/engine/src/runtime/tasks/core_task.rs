@@ -105,8 +105,7 @@ impl<F: Frontend> CoreTask<F> {
                 shared.repairs.tick();
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
                 let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
-                self.maintain_wal(appended - before)?;
-                wait_for_disk(&*shared.io.tasks).await;
+                self.maintain_wal(appended - before).await?;
             }
         }
         Ok(())
@@ -182,7 +181,7 @@ impl<F: Frontend> CoreTask<F> {
     /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
     /// appended since the last call. Does nothing while the root group has no leader, because there
     /// are no writes then and maintenance would delay the election.
-    fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
+    async fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
         if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
             return Ok(());
         }
@@ -198,6 +197,7 @@ impl<F: Frontend> CoreTask<F> {
             if let Maintenance::NoRoom(error) = self.log.maintain()? {
                 tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
             }
+            wait_for_disk(&*self.router.shared.io.tasks).await;
         }
         Ok(())
     }
