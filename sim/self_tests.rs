@@ -27,6 +27,7 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("watch", watch::self_check),
     ("black-box linearizability", linearizability::self_check),
     ("programs", workload::self_check),
+    ("timed runs", quorate_dst::timed::self_check),
     ("progress", quorate_dst::kit::progress::self_check),
     ("votes", votes::self_check),
     ("Raft safety", raft::self_check),

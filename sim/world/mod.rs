@@ -17,6 +17,7 @@ mod salvage;
 mod sampled_checks;
 mod self_test;
 mod separate_cluster;
+mod timed;
 mod watches;
 
 pub mod methods {
@@ -67,6 +68,7 @@ use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::tape::Decision;
 use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
 use quorate_dst::plan::pick;
+use quorate_dst::timed::Demand;
 use quorate_dst::world::client::Open;
 use quorate_dst::world::{Application, CallKind, Checkers, Ending, Probe, Slot, Stage};
 use quorate_engine::core::action::RequestResult;
@@ -95,6 +97,7 @@ pub struct Etcd {
     promises: ProgramChecker,
     revision_times: RevisionTimes,
     hash_kvs: HashKvs,
+    renewals: timed::Renewals,
     /// Whether to corrupt the revision in the next write's response, to test that the checkers notice.
     pub corrupts_next_reply: bool,
 }
@@ -129,6 +132,7 @@ pub fn new(plan: Plan, job: &Job) -> World {
         promises: ProgramChecker::new(plan.drift_ppm()),
         revision_times: RevisionTimes::default(),
         hash_kvs: HashKvs::default(),
+        renewals: timed::Renewals::default(),
         corrupts_next_reply: false,
     };
     World::new(etcd, clients, plan.cluster, job)
@@ -159,6 +163,7 @@ impl Application for Etcd {
 
     const DESCRIBER: Describer = describe::DESCRIBER;
     const HAS_SMALL_WRITES: bool = true;
+    const IS_MASKING_JUDGED: bool = true;
 
     fn pause_us(world: &mut World, c: usize, now_us: u64) -> u64 {
         world.clients[c].pause_us(&world.app.plan, now_us)
@@ -225,6 +230,13 @@ impl Application for Etcd {
             Answer::Failed { .. } => Ending::Failed,
             _ => Ending::Done,
         }
+    }
+
+    fn demands(world: &World, call: &Call, answer: Option<&Answer>) -> Vec<Demand> {
+        timed::demands(world, call, answer)
+    }
+    fn is_unserved(answer: &Answer) -> bool {
+        timed::is_unserved(answer)
     }
 
     fn begin_call(
@@ -295,6 +307,7 @@ impl Application for Etcd {
             world.service.wrote.insert(open.group);
         }
         let (client, etcd) = (&mut world.clients[c], &mut world.app);
+        etcd.renewals.expect(open.group, &open.call, world.now_us);
         client.record_answer(open.group, &answer);
         client.update_auth_state(&etcd.plan, open.group, &open.call, &answer);
         client.advance_program(
@@ -313,6 +326,7 @@ impl Application for Etcd {
 
     fn on_abandon(world: &mut World, c: usize, id: CallId, open: &Open<Call>) {
         world.app.history.abandon(id);
+        world.app.renewals.expect(open.group, &open.call, world.now_us + world.plan.timeout_us);
         world.clients[c].try_again(open.group, &open.call);
         if let Some(frontend) = world.app.frontends.get_mut(&open.member) {
             frontend.reads.remove(&id);
@@ -471,6 +485,7 @@ impl Application for Etcd {
         match stage {
             Stage::BeforeStart => world.inherit()?,
             Stage::Started => world.start_watching(),
+            Stage::TimeChecked => timed::check_abandoned_leases(world)?,
             Stage::NewCluster => world.app.leases = LeaseCheckers::default(),
             Stage::DisksFull => world.delete_everything(root)?,
             Stage::SpaceFreed => {

@@ -58,6 +58,8 @@ pub mod runner;
 #[doc(hidden)]
 pub mod search;
 #[doc(hidden)]
+pub mod timed;
+#[doc(hidden)]
 pub mod world;
 
 pub use faults::Fault;

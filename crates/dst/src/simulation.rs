@@ -169,6 +169,16 @@ where
         self
     }
 
+    /// Makes every third seed a *timed run*, which fails if a request is slower than the faults allow.
+    ///
+    /// Such a run has a light load, and its own faults instead of those of [`faults`](Self::faults):
+    /// slow or hung disks, starved members, bad links and crash loops, which last to its end. Each command,
+    /// read and election gets the time of the hops and syncs that it needs.
+    pub fn check_time(mut self) -> Self {
+        self.spec.shape.checks_time = true;
+        self
+    }
+
     /// Sets the real time that may be spent on shrinking a failure. The default is 10 s.
     pub fn shrink_for(mut self, limit: Duration) -> Self {
         self.spec.shrink_for = limit;

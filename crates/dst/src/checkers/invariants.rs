@@ -139,6 +139,15 @@ rules! {
     "no-service": "a quorum that is up and connected serves requests",
     "suspended-served": "a member that knows that a keyspace is suspended serves no requests in that keyspace",
     "not-converged": "in a fault-free phase, every member applies all committed entries",
+    // Time, in timed runs.
+    "slow-request": "a request or an event takes only the hops and syncs that it needs, at the speed of the members that it uses",
+    "unmasked-fault": "five election timeouts after a fault has begun, each request is as fast as the best quorum allows",
+    "needless-failure": "a member that runs fails a request only at its timeout, even across a change of leader",
+    "request-hangs": "a member that runs ends each request by its timeout",
+    "slow-expiry": "a timer that nobody renews ends one scan and one write after it is due",
+    "slow-failover": "a lost leader is replaced at once if its connections close, and otherwise after one election timeout",
+    "needless-election": "a leader that a quorum answers in time stays, unless it hands over",
+    "too-many-elections": "each fault moves the leadership away and back at most once, and a crash loop only until the member's wait outlasts it",
     // Releases.
     "version-gate": "a member on the previous release never encounters a command, message, state or checkpoint that it cannot handle",
     "version-unprepared": "the cluster version is raised only after every member's data directory is locked against the previous release",

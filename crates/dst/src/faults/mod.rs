@@ -132,6 +132,18 @@ crate::faults! {
     #[doc(hidden)] Resize "resize": "a member's memory limit changes, and with it its cache and buffers",
     #[doc(hidden)] Migration "migration": "a cluster follows another and takes over from it, with faults on both sides and between them; each takeover counts as an effect",
     #[doc(hidden)] Copies "copies": "in a separate cluster, any subset of the members is cloned, wiped or reverted to disk images",
+    // Faults that last to the end of a timed run.
+    #[doc(hidden)] SlowWal "slow-wal": "every sync of a WAL takes up to 3 s longer, on one member or on all",
+    #[doc(hidden)] StutteringWal "stuttering-wal": "a WAL's disk stalls for up to 10 s every few seconds, on one member or on all",
+    #[doc(hidden)] HungWal "hung-wal": "a member's WAL never finishes another sync",
+    #[doc(hidden)] SlowStore "slow-store": "every sync of a store file takes up to 3 s longer, on one member or on all",
+    #[doc(hidden)] StutteringStore "stuttering-store": "a store's disk stalls for up to 10 s every few seconds, on one member or on all",
+    #[doc(hidden)] HungStore "hung-store": "a member's store file never finishes another sync",
+    #[doc(hidden)] Starved "starved": "a process waits up to 3 s for the CPU after every 10 ms, on one member or on all",
+    #[doc(hidden)] LossyLink "lossy-link": "one message in ten is retransmitted after up to 3 s, on one link, one member's links or all",
+    #[doc(hidden)] DistantLink "distant-link": "every message takes up to 3 s longer, on one link, one member's links or all",
+    #[doc(hidden)] CutLink "cut-link": "one link or all of a member's links are cut, in one direction or both",
+    #[doc(hidden)] CrashLoop "crash-loop": "a member crashes whenever it has run for a few election timeouts",
     // Races, which only the search injects unless they are asked for.
     Burst "burst": "conflicting writes and reads arrive through different members within a few round trips, and each write is read back at once",
     HeldMessage "held-message": "the next message on one link is held back for about a round trip",
@@ -144,6 +156,30 @@ impl Fault {
     /// The faults that change only the timing of requests, messages and steps.
     pub const RACES: [Fault; 4] =
         [Fault::Burst, Fault::HeldMessage, Fault::HeldWorker, Fault::OperatorStep];
+
+    /// The faults that last to the end of a timed run, and that no other run has.
+    pub const LASTING: [Fault; 11] = [
+        Fault::SlowWal,
+        Fault::StutteringWal,
+        Fault::HungWal,
+        Fault::SlowStore,
+        Fault::StutteringStore,
+        Fault::HungStore,
+        Fault::Starved,
+        Fault::LossyLink,
+        Fault::DistantLink,
+        Fault::CutLink,
+        Fault::CrashLoop,
+    ];
+
+    pub fn is_lasting(self) -> bool {
+        Fault::LASTING.contains(&self)
+    }
+
+    /// Returns whether this is a lasting fault of links.
+    pub fn needs_link(self) -> bool {
+        matches!(self, Fault::LossyLink | Fault::DistantLink | Fault::CutLink)
+    }
 
     /// Returns whether the fault exists only in the `servers` tier.
     pub fn is_servers_only(self) -> bool {

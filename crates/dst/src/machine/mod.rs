@@ -334,6 +334,10 @@ impl Application for User<'_> {
         }
     }
 
+    fn is_unserved(response: &Response) -> bool {
+        matches!(response, Err(RequestError::Engine(_)))
+    }
+
     fn describe_call(attempt: &Attempt) -> CallRequest {
         let (text, is_write) = (attempt.description.clone(), attempt.kind == CallKind::Write);
         CallRequest { debug: text.clone(), text, is_write, is_serializable: false }

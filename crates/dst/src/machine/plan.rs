@@ -10,6 +10,9 @@ use std::fmt::Debug;
 const FAMILIES: [&[Fault]; 5] =
     [&[LostReply, Crash], &[BitRot, IdleDamage], &[NoSpace], &[ClockDrift, Partition], &[Upgrade]];
 
+/// With `Shape::checks_time`, one seed in this many is timed.
+const TIMED_ONE_IN: u64 = 3;
+
 /// The cluster size, number of groups and allowed faults that the user has chosen for all runs.
 /// `None` lets each run draw the value from its seed.
 #[derive(Clone, Debug)]
@@ -19,11 +22,19 @@ pub struct Shape {
     pub faults: Vec<Fault>,
     /// The faults that no run has, even if they are in `faults`.
     pub excluded: Vec<Fault>,
+    /// Whether some runs are timed.
+    pub checks_time: bool,
 }
 
 impl Default for Shape {
     fn default() -> Shape {
-        Shape { members: None, groups: None, faults: Fault::ALL.to_vec(), excluded: Vec::new() }
+        Shape {
+            members: None,
+            groups: None,
+            faults: Fault::ALL.to_vec(),
+            excluded: Vec::new(),
+            checks_time: false,
+        }
     }
 }
 
@@ -67,7 +78,8 @@ impl Plan {
         let drawn = plan.clone();
         plan.faults.retain(|fault, _| drawn.allows(*fault) && !shape.excluded.contains(fault));
         let is_chosen = |fault| shape.faults.contains(&fault) && !shape.excluded.contains(&fault);
-        plan.vary(&|plan, fault| is_chosen(fault) && plan.allows(fault));
+        plan.is_timed = shape.checks_time && seed.number % TIMED_ONE_IN == 1;
+        plan.vary(&|plan, fault| (is_chosen(fault) || fault.is_lasting()) && plan.allows(fault));
         Plan { cluster: plan, read_percent: pick(rng, &[10, 30, 60]) }
     }
 

@@ -94,6 +94,8 @@ pub struct Plan {
         pub aimed: BTreeMap<Fault, bool>,
         /// Unless it is 0, the faults end at this time instead of at `chaos_us`.
         pub branch_end_us: u64,
+    /// Whether the run has lasting faults instead of a nemesis, and a bound for each request.
+    pub is_timed: bool,
 }
 }
 
@@ -162,6 +164,7 @@ impl Plan {
             fault_gap_us: tick_us * swarm.gap_ticks,
             aimed: BTreeMap::new(),
             branch_end_us: 0,
+            is_timed: false,
         };
         load(&mut plan);
         // A few runs have values of several pages, which are stored and sent differently.

@@ -24,7 +24,9 @@ impl Plan {
     /// Returns the plan with the limits of one process. About half of them keep the run's value, so
     /// that a scenario still gets what it needs.
     pub fn of_process(&self, process: u64) -> Cow<'_, Plan> {
-        let Some(mut rng) = self.setting_of(process, "limits") else { return Cow::Borrowed(self) };
+        let Some(mut rng) = self.setting_of(process, "limits").filter(|_| !self.is_timed) else {
+            return Cow::Borrowed(self);
+        };
         let mut vary = |usual: u64, others: &[u64]| {
             let other = pick(&mut rng, others);
             if rng.chance(1, 2) { usual } else { other }

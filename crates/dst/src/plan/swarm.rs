@@ -31,7 +31,9 @@ pub struct Swarm {
 impl Swarm {
     pub fn new(seed: &Seed) -> Swarm {
         // Only `Scenario::Moves` enables `MoveGroup`.
-        let is_drawn = |fault: &Fault| !fault.is_servers_only() && *fault != Fault::MoveGroup;
+        let is_drawn = |fault: &Fault| {
+            !fault.is_servers_only() && !fault.is_lasting() && *fault != Fault::MoveGroup
+        };
         let drawn = Vec::from_iter(Fault::LISTED.iter().copied().filter(is_drawn));
         let mut swarm = Swarm::among(seed, &drawn, Fault::is_act);
         swarm.faults.insert(Fault::MoveGroup, false);

@@ -6,6 +6,7 @@
 //! | `/brief:1` | less load and more faults, so that the run is cheap |
 //! | `/small:1` | a *small world*, whose keys, lengths and times have two or three values; with `:2`, every step and batch limit is tiny too |
 //! | `/with.no-space:1` | the plan has this fault too; with `:0`, it does not |
+//! | `/timed:1` | a *timed run*, with lasting faults and a bound for each request |
 //! | `/until:4` | the random faults end after 4 s at the latest |
 //! | `/again:7` | the same plan, with other decisions from the start |
 //! | `/crash.1.4500123:77` | a `Branch` at 4.500123 s, which crashes member 1; 77 seeds its details |
@@ -17,6 +18,7 @@ use quorate_raft::types::prng::Prng;
 
 pub const BRIEF: &str = "brief";
 pub const SMALL: &str = "small";
+pub const TIMED: &str = "timed";
 pub const AGAIN: &str = "again";
 pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";
@@ -150,6 +152,9 @@ impl Plan {
                 // Checks must know of the fault. This one would also change how the run begins.
                 self.faults.insert(fault, fault != Fault::CrashInWrite);
             }
+        }
+        if self.is_timed || value(&seed, TIMED) == Some(1) {
+            self.make_timed();
         }
     }
 

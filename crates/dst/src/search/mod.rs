@@ -15,7 +15,7 @@ use crate::faults::Fault::{self, *};
 use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
 use crate::nemesis::log_uniform;
-use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, WITH};
+use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, TIMED, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
 use quorate_raft::types::prng::Prng;
@@ -76,15 +76,23 @@ pub struct Space {
     pub aims: Vec<Fault>,
     /// Suffixes of the tier's own, which new plans get in turn.
     pub parts: Vec<(&'static str, u64)>,
+    /// One new plan in this many is that of a timed run. With 0, none is.
+    pub timed_one_in: u64,
 }
 
 impl Space {
     /// Returns the space of a tier that runs in `World`.
     pub fn of(faults: &[Fault]) -> Space {
-        let faults = Vec::from_iter(faults.iter().copied().filter(|it| !it.is_servers_only()));
+        let can_add = |it: &Fault| !it.is_servers_only() && !it.is_lasting();
+        let faults = Vec::from_iter(faults.iter().copied().filter(can_add));
         // These two change the plan, and thereby the run before the branch.
         let can_aim = |it: &Fault| it.is_act() && !matches!(it, MoveGroup | Restored);
-        Space { aims: faults.iter().copied().filter(can_aim).collect(), faults, parts: Vec::new() }
+        let aims = faults.iter().copied().filter(can_aim).collect();
+        Space { aims, faults, ..Space::default() }
+    }
+
+    pub fn with_timed_runs(self, one_in: u64) -> Space {
+        Space { timed_one_in: one_in, ..self }
     }
 }
 
@@ -112,6 +120,7 @@ pub struct Search {
     started: u64,
     learned: u64,
     plans: u64,
+    timed_plans: u64,
     novel: u64,
 }
 
@@ -136,6 +145,7 @@ impl Search {
             started: 0,
             learned: 0,
             plans: 0,
+            timed_plans: 0,
             novel: 0,
         }
     }
@@ -187,6 +197,12 @@ impl Search {
 
     fn new_plan(&mut self) -> Seed {
         let mut seed = Seed::new(self.rng.below(1_000_000_000));
+        if self.space.timed_one_in > 0 && self.rng.chance(1, self.space.timed_one_in) {
+            self.timed_plans += 1;
+            seed.reseeded.extend([(BRIEF.to_owned(), 1), (TIMED.to_owned(), 1)]);
+            return seed;
+        }
+
         self.plans += 1;
         // Some bugs need the full load.
         if !self.plans.is_multiple_of(12) {
@@ -310,11 +326,11 @@ impl Search {
 
 impl fmt::Display for Search {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Search { seed, started, plans, novel, archive, .. } = self;
+        let Search { seed, started, plans, timed_plans, novel, archive, .. } = self;
         write!(
             f,
-            "search QUORATE_SEARCH={seed} QUORATE_RUNS={started}: {plans} plans, {novel} runs that \
-             reached something new, {} orders of faults and probes, {} protocol states",
+            "search QUORATE_SEARCH={seed} QUORATE_RUNS={started}: {plans} plans, {timed_plans} timed \
+             plans, {novel} runs that reached something new, {} orders of faults and probes, {} protocol states",
             archive.count(Kind::Order),
             archive.count(Kind::State)
         )

@@ -10,6 +10,7 @@ use crate::kit::difference::brief;
 use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Decision;
 use crate::kit::trace::{CallRequest, CallResult, Describer};
+use crate::timed::Demand;
 use crate::world::client::{CallId, ClientState, Open};
 use crate::world::{Checkers, Slot, World};
 use bytes::Bytes;
@@ -63,6 +64,8 @@ pub enum Probe {
 pub enum Stage {
     BeforeStart,
     Started,
+    /// A timed run checks what is overdue, several times per tick.
+    TimeChecked,
     /// One member was forced to form a new cluster.
     NewCluster,
     /// The faults are healed, the clients have stopped, and all members have caught up.
@@ -97,6 +100,9 @@ pub trait Application: Sized {
     };
     /// Whether each command changes only a few pages, so that the limits on memory must hold.
     const HAS_SMALL_WRITES: bool = false;
+    /// Whether a timed run fails if the engine does not mask a slow member. An application can do
+    /// nothing about that.
+    const IS_MASKING_JUDGED: bool = false;
 
     // Clients.
 
@@ -120,6 +126,23 @@ pub trait Application: Sized {
     }
     fn ending(answer: &Self::Answer) -> Ending {
         Ending::Done
+    }
+    /// Returns what a timed run allows the call, which has got `answer` or none. A call without
+    /// demands is not judged.
+    fn demands(
+        world: &World<Self>,
+        call: &Self::Call,
+        answer: Option<&Self::Answer>,
+    ) -> Vec<Demand> {
+        vec![match Self::kind(call) {
+            CallKind::Local => Demand::Local,
+            CallKind::Read => Demand::Read,
+            CallKind::Write => Demand::Write,
+        }]
+    }
+    /// Returns whether the answer says that the cluster could not serve the call.
+    fn is_unserved(answer: &Self::Answer) -> bool {
+        Self::ending(answer) == Ending::Failed
     }
     /// Records a call that is being sent. Returns the kind of service that a healthy cluster owes it.
     fn begin_call(

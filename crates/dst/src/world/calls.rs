@@ -44,6 +44,9 @@ impl<A: Application> World<A> {
         }
         if let Some((group, call)) = self.next_call(c) {
             self.start_call(c, group, call);
+            if self.plan.is_timed {
+                self.switch_member(c);
+            }
             // If the client has room for another outstanding call, schedule that call as a separate
             // event instead of starting it here. The replay of a recorded run starts one call per
             // event, and must produce the same events as this run.
@@ -123,6 +126,7 @@ impl<A: Application> World<A> {
         }
         self.report.trace.word(call);
         self.report.trace.call_arrives(self.now_us, call);
+        self.time_stage(call, "reached the core");
         // If the member could not open the group at startup, it has only an empty placeholder for
         // the group's state. Refuse the request in that case, as a real member does: it refuses
         // requests until its replica has caught up, and a placeholder has not.
@@ -155,6 +159,7 @@ impl<A: Application> World<A> {
     pub fn answer(&mut self, call: CallId, answer: A::Answer) {
         let Some(&c) = self.calls.of.get(&call) else { return };
         self.report.trace.call_leaves(self.now_us, call);
+        self.time_stage(call, "was answered");
         let may_lose =
             self.plan.on(Fault::LostReply) && self.chaos.is_on && self.service.phase.is_none();
         if may_lose && self.decisions.latency_rng.chance(1, LOST_REPLY_ONE_IN) {
@@ -198,6 +203,7 @@ impl<A: Application> World<A> {
             }
         }
         self.record_probe(group, call, (false, true));
+        self.time_call(call, &open, Some(&answer))?;
         A::on_reply(self, c, call, &open, answer)?;
         if self.calls.extra.remove(&call) {
             if (kind, ending) == (CallKind::Write, Ending::Done) {
@@ -227,6 +233,7 @@ impl<A: Application> World<A> {
     pub fn give_up(&mut self, c: usize, call: CallId) -> Checked {
         let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
         self.report.trace.call_given_up(self.now_us, call);
+        self.time_call(call, &open, None)?;
         A::on_abandon(self, c, call, &open);
         let m = open.member;
         let is_own = !self.calls.extra.remove(&call);

@@ -19,6 +19,13 @@ pub struct Open<C> {
     pub call: Arc<C>,
 }
 
+impl<C> Open<C> {
+    /// Like `clone`, for any kind of call.
+    pub fn share(&self) -> Open<C> {
+        Open { call: self.call.clone(), ..*self }
+    }
+}
+
 /// Calls made after fault injection has ended are numbered from this offset.
 pub const LATE_CALLS: u64 = 1_000_000;
 

@@ -7,6 +7,7 @@
 
 use super::World;
 use super::event::Event;
+use super::live_member::Work;
 use crate::faults::Fault;
 use crate::plan::{Plan, SECOND};
 use crate::world::Application;
@@ -67,12 +68,17 @@ impl<A: Application> World<A> {
         }
         slot.clock_stopped_total_us += slot.clock_stopped_for_us(self.now_us);
         slot.clock_stopped_at_us = None;
-        let core_waits = slot.held_by(self.now_us, true).is_some();
+        let core_waits =
+            slot.held_by(self.now_us, true).is_some() || slot.core_waits_until_us > self.now_us;
         // Release the deferred events now, so that new events do not overtake them. Those that need
         // the core keep waiting while it is stalled.
         let parked = std::mem::take(&mut slot.parked);
-        let (waits, goes) = parked.into_iter().partition(|event| core_waits && event.needs_core());
+        let (waits, mut goes): (Vec<_>, Vec<_>) =
+            parked.into_iter().partition(|event| core_waits && event.needs_core());
         slot.parked = waits;
+
+        // The core takes all its input before it ends an iteration.
+        goes.sort_by_key(|event| matches!(event, Event::Work { work: Work::Turn, .. }));
         for event in goes {
             self.at(self.now_us, event);
         }
@@ -80,14 +86,17 @@ impl<A: Application> World<A> {
 
     /// Defers the event if member `m` is paused or stalled, and returns it otherwise.
     pub fn park(&mut self, m: usize, event: Event<A>) -> Option<Event<A>> {
-        match self.slots[m].held_by(self.now_us, event.needs_core()) {
-            Some(why) => {
-                self.report.faults.mattered(why);
-                self.slots[m].parked.push(event);
-                None
-            }
-            None => Some(event),
+        self.starve(m);
+        let slot = &mut self.slots[m];
+        let fault = slot.held_by(self.now_us, event.needs_core());
+        let waits_for_wal = event.needs_core() && slot.core_waits_until_us > self.now_us;
+        if fault.is_none() && !waits_for_wal {
+            return Some(event);
         }
+
+        fault.inspect(|why| self.report.faults.mattered(*why));
+        slot.parked.push(event);
+        None
     }
 }
 

@@ -109,10 +109,12 @@ impl<A: Application> World<A> {
                 }
                 self.check_read_barrier(m, token, &answer)?;
                 self.on_change_response(token, &answer);
+                self.time_stage(token.0, "left the core");
                 A::on_answer(self, m, token.0, answer)?;
             }
 
             Some(Effect::Roles { roles, .. }) => {
+                roles.iter().try_for_each(|soft| self.time_leader(soft.group))?;
                 for soft in roles.iter().filter(|soft| soft.role == Role::Leader) {
                     self.replay_held_copies(m, soft.group);
                     if self.chaos.transfer == Some((soft.group, m)) {
@@ -170,7 +172,9 @@ impl<A: Application> World<A> {
         let term = raft_state.map_or(Term(u64::MAX), |raft_state| raft_state.term);
         for entry in self.checkers.safety.on_apply(node, job.group, term, &job.entries)? {
             self.report.trace.word(entry.index.0);
+            self.time_commit(job.group, entry.index);
             for (call, payload) in decode_entry::<A>(entry) {
+                self.time_stage(call, "was committed");
                 match payload {
                     Payload::Cluster(command) => self.on_cluster_command(entry.index, &command)?,
                     Payload::Machine(_) => self.record_probe(job.group, call, (true, false)),

@@ -10,6 +10,7 @@ use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::{Checked, RaftState};
 use crate::plan::MS;
+use crate::timed::Device;
 use crate::world::Application;
 use crate::{broken, ensure};
 use quorate_engine::boot::engine::Engine;
@@ -88,6 +89,7 @@ impl<A: Application> World<A> {
         (slot.clock_stopped_at_us, slot.clock_stopped_total_us) = (None, 0);
         slot.rolling = false;
         slot.stalled_until_us = 0;
+        slot.core_waits_until_us = 0;
         slot.log_stalled_until_us = 0;
         slot.apply_stalled_until_us = 0;
         (slot.install_stalled_until_us, slot.checkpoint_stalled_until_us) = (0, 0);
@@ -123,6 +125,7 @@ impl<A: Application> World<A> {
         slot.live = Some(live);
         slot.condition = Condition::Up;
         self.permit_first_version(m);
+        self.time_start(m);
         A::on_start(self, m);
         let clock = self.slots[m].clock;
         self.note(|| format!("{m} boots as process {process}, {}", clock.describe()));
@@ -174,6 +177,7 @@ impl<A: Application> World<A> {
 
     /// Ends the member's process. The caller decides which writes survive on its disk.
     pub fn stop_process(&mut self, m: usize) {
+        self.time_stop(m);
         let slot = &mut self.slots[m];
         slot.live = None;
         slot.condition = Condition::Down;
@@ -324,45 +328,55 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Draws the current latency of an operation on this member's disk.
-    pub fn disk_us(&mut self, m: usize, base_us: u64) -> u64 {
+    /// Draws the current latency of a sync or another operation on one of this member's disks.
+    fn disk_us(&mut self, m: usize, device: Device, syncs: bool) -> u64 {
+        let base_us = if syncs { self.plan.sync_us } else { self.plan.write_us };
+        let lasting_us = if syncs { self.lasting_sync_us(m, device) } else { 0 };
+
         let slow = self.slots[m].slow_until_us > self.now_us;
         if slow {
             self.report.faults.mattered(Fault::SlowDisk);
         }
         let spread = 1 + self.decisions.latency_rng.below(base_us.max(1));
-        if slow { spread * 30 + 20 * MS } else { spread }
+        lasting_us + if slow { spread * 30 + 20 * MS } else { spread }
     }
 
     /// Schedules the next step of every idle worker that has work.
     pub fn schedule_workers(&mut self, m: usize) {
         let p = self.slots[m].process;
         let now_ms = self.slots[m].now_ms(self.now_us);
-        let (write_us, sync_us) = (self.plan.write_us, self.plan.sync_us);
+        // In production, the WAL's upkeep waits until the core has nothing to do.
+        let has_input = self.plan.is_timed && !self.slots[m].parked.is_empty();
         let Some(live) = self.slots[m].live.as_mut() else { return };
+        let may_tidy = !has_input && !(self.plan.is_timed && live.is_iteration_end_due);
+
+        // Each step is known by whether it syncs. Without damage, a repair job only reads.
         let Engine { log, state, store, .. } = &live.member;
-        let log_us = match log.next() {
-            Some(WalJob::Sync(_) | WalJob::Repair(_)) => Some(sync_us),
-            Some(_) => Some(write_us),
-            None => log.needs_upkeep().then_some(sync_us),
+        let log_step = match log.next() {
+            Some(WalJob::Repair(_)) => Some(!self.plan.is_timed),
+            Some(job) => Some(matches!(job, WalJob::Sync(_))),
+            None => (log.needs_upkeep() && may_tidy).then_some(true),
         };
         let has_thread = !live.busy[1] && state.held() < live.apply_threads;
         let step = if has_thread { state.next(now_ms) } else { None };
         let (state_is_due, is_change) =
             (step.is_some(), matches!(step, Some(ApplyWorkerStep::Job(_))));
-        let store_us = match store.next() {
-            Some(StoreStep::Job(_)) => Some(write_us),
-            Some(StoreStep::Checkpoint) => Some(sync_us),
-            None => None,
-        };
+        let store_step = store.next().map(|step| matches!(step, StoreStep::Checkpoint));
+
         let busy = live.busy;
-        let begins = [log_us.is_some(), state_is_due, store_us.is_some()];
+        let begins = [log_step.is_some(), state_is_due, store_step.is_some()];
         for (is_busy, begins) in live.busy.iter_mut().zip(begins) {
             *is_busy |= begins;
         }
-        if let Some(base_us) = log_us.filter(|_| !busy[0]) {
-            let delay = self.disk_us(m, base_us);
+        if let Some(syncs) = log_step.filter(|_| !busy[0]) {
+            let delay = self.disk_us(m, Device::Wal, syncs);
             self.after(delay, Event::Work { m, p, work: Work::Log });
+
+            // Other runs let the core go on, which gives more interleavings than production has.
+            if self.plan.is_timed {
+                self.slots[m].core_waits_until_us = self.now_us + delay;
+                self.after(delay, Event::Wake { m });
+            }
         }
         if state_is_due {
             if is_change {
@@ -374,8 +388,8 @@ impl<A: Application> World<A> {
             let delay = 1 + self.decisions.latency_rng.below(self.plan.apply_us.min(most_us));
             self.after(delay, Event::Work { m, p, work: Work::State });
         }
-        if let Some(base_us) = store_us.filter(|_| !busy[2]) {
-            let delay = self.disk_us(m, base_us);
+        if let Some(syncs) = store_step.filter(|_| !busy[2]) {
+            let delay = self.disk_us(m, Device::Store, syncs);
             self.after(delay, Event::Work { m, p, work: Work::Store });
         }
     }

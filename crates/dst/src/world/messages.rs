@@ -72,7 +72,9 @@ impl<A: Application> World<A> {
         }
         let receiver = self.slots[to].process;
         let sender = (self.slots[from].incarnation, self.slots[from].wiped);
-        let flights = self.net.send(self.now_us, from, to, &what, &mut self.report.faults);
+        let extra_us = self.lasting_message_us(from, to);
+        let flights =
+            self.net.send(self.now_us, from, to, &what, extra_us, &mut self.report.faults);
         // Check that the message survives encoding and decoding.
         let mut bytes = BytesMut::with_capacity(256);
         what.encode(&mut bytes);

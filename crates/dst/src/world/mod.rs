@@ -28,6 +28,7 @@ mod messages;
 mod publication;
 pub mod self_test;
 pub mod slot;
+mod timed_run;
 mod tracing_hooks;
 
 pub mod workers;
@@ -68,6 +69,7 @@ use quorate_engine::types::{ClusterId, NodeId};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use timed_run::TimedRun;
 
 /// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
 /// the code that uses it.
@@ -85,6 +87,8 @@ pub struct World<A: Application> {
 
     pub chaos: Chaos<A>,
     pub service: LivenessCheck,
+    /// The state of a timed run, until its faults end.
+    timed: Option<TimedRun>,
     pub checkers: Checkers,
     pub decisions: Decisions,
     pub report: Report,
@@ -140,6 +144,7 @@ impl<A: Application> World<A> {
             calls: Calls::default(),
             chaos: Chaos::new(&plan),
             service: LivenessCheck::default(),
+            timed: TimedRun::of(&plan),
             checkers: Checkers {
                 safety: Safety::new(plan.groups, &initial_members),
                 early: EarlyCheckers::default(),
@@ -256,6 +261,9 @@ impl<A: Application> World<A> {
     fn run(&mut self) -> Checked {
         self.begin()?;
         assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
+        if self.plan.is_timed {
+            return self.run_timed();
+        }
         // Delay the first fault by three election timeouts. That usually, but not always, gives the
         // members time to learn each other's incarnations (data directory IDs).
         let from_us = self.now_us + self.plan.election_us() * 3;
@@ -354,6 +362,7 @@ impl<A: Application> World<A> {
             _ => event.member(),
         };
         let can_branch = self.chaos.is_on
+            && !self.plan.is_timed
             && self.service.phase.is_none()
             && self.now_us < self.plan.faults_end_us();
         self.report.coverage.mark = can_branch.then_some(Mark { at_us: self.now_us, member });

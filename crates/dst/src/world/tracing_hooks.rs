@@ -28,7 +28,7 @@ impl<A: Application> World<A> {
         for (m, slot) in self.slots.iter().enumerate() {
             if slot.live.is_none() {
                 out.push(one("down", m));
-            } else if slot.paused_until_us > self.now_us {
+            } else if slot.paused_until_us > self.now_us && slot.paused_by != Fault::Starved {
                 out.push(one(slot.paused_by.name(), m));
             }
             if slot.live.is_some() && slot.clock.drifts() {
@@ -52,6 +52,21 @@ impl<A: Application> World<A> {
             }
             if slot.wiped {
                 out.push(one(Fault::Wipe.name(), m));
+            }
+        }
+        for lasting in self.timed.iter().flat_map(|run| run.judge.faults.begun_by(self.now_us)) {
+            let name = lasting.fault.name();
+            match lasting.fault {
+                // The network reports these.
+                Fault::CutLink => {}
+                Fault::LossyLink | Fault::DistantLink => {
+                    out.extend(lasting.links.iter().map(|&(from, to)| ActiveFault {
+                        name,
+                        from,
+                        to,
+                    }));
+                }
+                _ => out.extend(lasting.members.iter().map(|m| one(name, *m))),
             }
         }
         for m in self.chaos.foreign.keys() {

@@ -378,6 +378,7 @@ impl<A: Application> World<A> {
     fn applied(&mut self, m: usize, batch: &AppliedBatch<A::Machine>, before: LogIndex) -> Checked {
         let node = self.slots[m].node;
         let group = batch.group;
+        self.time_applied(m, group, batch.index)?;
         // Skip configuration changes that the replica had already applied (up to index `before`).
         // It does not decide again whether to accept those, so there is no decision to check.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
@@ -463,6 +464,9 @@ impl<A: Application> World<A> {
             | EngineEvent::Compacted(_)
             | EngineEvent::DefragmentationStarted { .. } => {}
             news => {
+                if let EngineEvent::LeaderTransferBegun { group, to, .. } = *news {
+                    self.time_transfer(group, to);
+                }
                 self.report.coverage.reached(news.name());
                 self.note(|| format!("{m} reports {news:?}"));
             }

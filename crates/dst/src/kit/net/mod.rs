@@ -414,13 +414,14 @@ impl<F: LinkFault> Net<F> {
     }
 
     /// Sends a message, and returns what is now in flight: the message itself unless it was lost,
-    /// and any duplicates that faults created.
+    /// and any duplicates that faults created. The message takes `extra_us` longer than usual.
     pub fn send(
         &mut self,
         now_us: u64,
         from: usize,
         to: usize,
         message: &NodeMessage,
+        extra_us: u64,
         counters: &mut Counters<F>,
     ) -> Vec<Flight<F>> {
         let at = self.at(from, to);
@@ -447,7 +448,7 @@ impl<F: LinkFault> Net<F> {
             }
             let late_us: u64 =
                 fates.iter().map(|f| if let MessageFault::Late(us) = f { *us } else { 0 }).sum();
-            let mut arrives_us = now_us + self.usual_us(&mut noise, slow) + late_us;
+            let mut arrives_us = now_us + self.usual_us(&mut noise, slow) + late_us + extra_us;
             if self.ordered || self.is_fault_free {
                 arrives_us = arrives_us.max(self.links[at].busy_until_us);
             } else if arrives_us < self.links[at].busy_until_us {

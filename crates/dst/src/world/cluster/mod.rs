@@ -134,6 +134,7 @@ impl<M: StateMachine> Cluster<M> {
 fn quiet(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     plan.faults.clear();
+    plan.is_timed = false;
     (plan.write_us, plan.sync_us, plan.apply_us, plan.turn_us) = (20, 100, 20, 0);
     plan.delay = Delay { min_us: 50, mean_us: 100, tail_one_in: 0, tail_us: 1 };
     plan

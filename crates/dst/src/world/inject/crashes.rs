@@ -16,7 +16,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    pub(super) fn ask_transfer(&mut self, group: GroupId, leader: usize, to: usize) {
+    pub(in crate::world) fn ask_transfer(&mut self, group: GroupId, leader: usize, to: usize) {
         self.report.faults.fired(Fault::Transfer);
         self.note(|| {
             format!("{leader} is asked to transfer the leadership of group {group} to {to}")
@@ -37,7 +37,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    pub(super) fn crash(&mut self, m: usize, down_us: u64, fault: Fault) {
+    pub(in crate::world) fn crash(&mut self, m: usize, down_us: u64, fault: Fault) {
         if self.slots[m].live.is_none() {
             return;
         }

@@ -1,0 +1,211 @@
+//! Judges why, how often and how fast each group changes its leader.
+
+use super::judge::Tenure;
+use super::paths::{Paths, Standard};
+use super::{Absence, Demand, Judge, NEVER_US, Unmasked, millis};
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use quorate_engine::types::GroupId;
+
+/// The ticks between the campaigns of two voters.
+const CAMPAIGN_TICKS_APART: u64 = 2;
+
+/// A leader notices that it has lost its quorum within two election timeouts, and its followers need as
+/// long again. An election within this many can thus still be the result of a fault.
+const AFTERMATH_ELECTIONS: u64 = 4;
+
+impl Judge {
+    /// Records which member leads `group` in the highest term, if any does. Repetitions are ignored.
+    pub fn on_leader(
+        &mut self,
+        now_us: u64,
+        group: GroupId,
+        leader: Option<(u64, usize)>,
+    ) -> Checked {
+        let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
+        let is_serving = |(term, member): &(u64, usize)| {
+            let mut absences = self.absences(*member, now_us, now_us);
+            let is_gone = absences.any(|it| it.how != Absence::Stopping && it.until_us == NEVER_US);
+            !is_gone && latest.is_none_or(|it| it.term <= *term)
+        };
+        let leader = leader.filter(is_serving);
+
+        if let Some(tenure) = latest.filter(|it| it.until_us == NEVER_US) {
+            if leader == Some((tenure.term, tenure.member)) {
+                return Ok(());
+            }
+            self.check_deposed(now_us, group, &tenure)?;
+            self.latest_tenure(group).until_us = now_us;
+        }
+
+        let Some((term, member)) = leader else { return Ok(()) };
+        let tenure = Tenure { member, term, from_us: now_us, until_us: NEVER_US };
+        self.tenures.entry(group).or_default().push(tenure);
+        self.check_count(now_us, group)
+    }
+
+    fn latest_tenure(&mut self, group: GroupId) -> &mut Tenure {
+        let latest = self.tenures.get_mut(&group).and_then(|tenures| tenures.last_mut());
+        latest.expect("the group has had a leader")
+    }
+
+    /// Records that the leader begins to hand `group` over. If that fails, it serves again after an
+    /// election timeout.
+    pub fn on_transfer(&mut self, now_us: u64, group: GroupId, to: usize) {
+        let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
+        let Some(tenure) = latest.filter(|it| it.until_us == NEVER_US) else { return };
+
+        // The successor catches up, is told to campaign, and wins.
+        let paths = self.paths(Standard::MembersUsed, now_us, now_us);
+        let catch_up_us = paths.demand_us(Demand::Write, to, tenure.member);
+        let transfer_us = catch_up_us + paths.election_us();
+        let failure_us =
+            self.timing.election_us + self.timing.tick_us + paths.step_us(tenure.member);
+        let is_certain = paths.present.contains(&to) && transfer_us < failure_us;
+
+        self.latest_tenure(group).until_us = now_us;
+        let pause_us = if is_certain { transfer_us } else { failure_us };
+        let resumed = Tenure { from_us: now_us + pause_us, ..tenure };
+        self.tenures.entry(group).or_default().push(resumed);
+    }
+
+    /// A leader that is steady, and is not handing over, must stay.
+    fn check_deposed(&self, now_us: u64, group: GroupId, tenure: &Tenure) -> Checked {
+        let aftermath_us = AFTERMATH_ELECTIONS * self.timing.election_us;
+        let paths = self.paths(Standard::MembersUsed, now_us.saturating_sub(aftermath_us), now_us);
+
+        // A slow member may act on a transfer, or on its pre-votes, long after it has got them.
+        let is_recent = now_us < tenure.from_us + aftermath_us;
+        let may_be_late = is_recent && paths.faults.iter().any(|it| it.fault != Fault::CrashLoop);
+        ensure!(
+            now_us <= tenure.from_us || may_be_late || !paths.is_steady(tenure.member),
+            "needless-election",
+            "group {group}: member {} has lost the leadership of term {}, although a quorum always \
+             answers it in time; the run has {}",
+            tenure.member,
+            tenure.term,
+            self.faults.describe(now_us)
+        );
+        Ok(())
+    }
+
+    /// Returns the number of leaders that `group` has elected.
+    pub fn elections(&self, group: GroupId) -> u64 {
+        let mut terms =
+            Vec::from_iter(self.tenures.get(&group).into_iter().flatten().map(|it| it.term));
+        terms.dedup();
+        terms.len() as u64
+    }
+
+    /// Each trouble may move the leadership away and back. A member in a crash loop gets it back only
+    /// until its wait, which doubles, is longer than it stays up.
+    fn check_count(&mut self, now_us: u64, group: GroupId) -> Checked {
+        let mut troubles = 1 + self.single_events;
+        for lasting in self.faults.begun_by(now_us) {
+            troubles += 1;
+            if lasting.fault == Fault::CrashLoop {
+                let doublings = (lasting.gap_us / self.timing.healthy_us).max(1).ilog2();
+
+                // The members that count its losses forget them when they restart.
+                troubles += (1 + self.single_events) * (1 + u64::from(doublings));
+            }
+        }
+
+        let paths = self.paths(Standard::MembersUsed, now_us, now_us);
+        let everyone = Paths { present: (0..self.timing.members).collect(), ..paths };
+        let is_sound = everyone.present.iter().all(|it| everyone.is_steady(*it));
+
+        let (elections, lasting) = (self.elections(group), self.faults.describe(now_us));
+        let check = |cause: &str| {
+            ensure!(
+                elections <= 2 * troubles,
+                "too-many-elections",
+                "group {group} has elected {elections} leaders, of which its faults explain {}, \
+                 {cause}; the run has {lasting}",
+                2 * troubles
+            );
+            Ok(())
+        };
+        if is_sound {
+            return check("although every member that runs is fit to lead");
+        }
+        self.defer(
+            Unmasked::Elections,
+            check("because a slow member keeps getting the leadership"),
+        );
+        Ok(())
+    }
+
+    /// Checks that no group has been without a leader for too long. Call it at short intervals.
+    pub fn check_vacancies(&mut self, now_us: u64) -> Checked {
+        let latest = self.tenures.iter().filter_map(|(group, all)| Some((*group, *all.last()?)));
+        let vacated = Vec::from_iter(latest.filter(|(_, tenure)| tenure.until_us < now_us));
+        vacated
+            .into_iter()
+            .try_for_each(|(group, tenure)| self.check_vacancy(now_us, group, &tenure))
+    }
+
+    fn check_vacancy(&mut self, now_us: u64, group: GroupId, lost: &Tenure) -> Checked {
+        let timing = self.timing;
+
+        // Each member that leaves, or that restores the quorum, starts the election again.
+        let departures = self.away.iter().filter(|it| it.from_us >= lost.until_us);
+        let departed_us = departures.map(|it| it.from_us).max().unwrap_or(lost.until_us);
+        let mut paths = self.paths(Standard::MembersUsed, departed_us, now_us);
+        let mut from_us = departed_us;
+        if paths.present.len() <= timing.members / 2 {
+            let returns = self.away.iter().map(|it| it.until_us).filter(|it| *it <= now_us);
+            from_us = returns.fold(departed_us, u64::max);
+            paths = self.paths(Standard::MembersUsed, from_us, now_us);
+        }
+
+        let election_us = paths.election_us();
+        let is_alone = paths.present.len() + 1 >= timing.members && from_us == lost.until_us;
+        let is_plain = is_alone && paths.faults.iter().all(|it| it.fault == Fault::CrashLoop);
+        let is_closed = self
+            .absences(lost.member, lost.until_us, lost.until_us)
+            .any(|it| it.how == Absence::Closed && it.from_us == lost.until_us);
+
+        let notice_us = match is_closed && is_alone {
+            true => timing.link_us + timing.step_us,
+            false => timing.election_us + 2 * timing.tick_us,
+        };
+
+        // If the first candidate cannot win, the others follow in turn, and then the random timeouts.
+        let turns_us = CAMPAIGN_TICKS_APART * timing.tick_us * timing.members as u64;
+        let retries_us = if is_plain { 0 } else { turns_us + 2 * timing.election_us + election_us };
+
+        let is_sound = paths.present.iter().all(|it| paths.is_steady(*it));
+        let best = Paths { standard: Standard::BestQuorum, ..paths };
+        let can_elect = best.present.iter().any(|it| best.is_steady(*it) && !best.is_impaired(*it));
+
+        let lasting = self.faults.describe(now_us);
+        let check = |until_us: u64, cause: &str| {
+            ensure!(
+                now_us <= until_us,
+                "slow-failover",
+                "group {group} has had no leader since member {} lost term {} at {}, and needs one by \
+                 {}, {cause}; the run has {lasting}",
+                lost.member,
+                lost.term,
+                millis(lost.until_us),
+                millis(until_us)
+            );
+            Ok(())
+        };
+        if is_sound {
+            let until_us = from_us + notice_us + election_us + retries_us;
+            return check(until_us, "because every member that runs is fit to lead");
+        }
+        if can_elect {
+            let until_us =
+                self.masked_at_us(now_us).max(from_us + AFTERMATH_ELECTIONS * timing.election_us);
+            self.defer(
+                Unmasked::Elections,
+                check(until_us, "but a slow member disturbs the election"),
+            );
+        }
+        Ok(())
+    }
+}

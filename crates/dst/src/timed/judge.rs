@@ -1,0 +1,161 @@
+//! Records who was present and who led during a timed run. `requests` and `elections` judge by that.
+
+use super::paths::{Paths, Standard};
+use super::{Demand, LastingFaults, NEVER_US, Timing};
+use crate::kit::raft::{Checked, Violation};
+use quorate_engine::types::GroupId;
+use std::collections::BTreeMap;
+
+/// The election timeouts that a cluster gets to work around a fault that is not a plain failure.
+const MASKING_ELECTIONS: u64 = 5;
+
+/// How a member has left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// It has begun a graceful stop, and may still lead.
+    Stopping,
+    /// Its process has ended, and its peers see the connections close.
+    Closed,
+    /// It is frozen, or its machine has lost power.
+    Silent,
+    /// Its core waits for a disk that never answers. Its clients stay connected.
+    Hung,
+}
+
+/// The ways in which a fault of one member can show, from the rarest to the most common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unmasked {
+    LostLease,
+    StoppedWrites,
+    HeldRequest,
+    Elections,
+    Readiness,
+    Diagnosis,
+    SlowRequest,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Away {
+    pub member: usize,
+    pub how: Absence,
+    pub from_us: u64,
+    /// When the member must have caught up again.
+    pub until_us: u64,
+}
+
+/// A time in which one member is expected to serve as a group's leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tenure {
+    pub member: usize,
+    pub term: u64,
+    pub from_us: u64,
+    pub until_us: u64,
+}
+
+pub struct Judge {
+    pub timing: Timing,
+    pub faults: LastingFaults,
+    pub(super) away: Vec<Away>,
+    pub(super) tenures: BTreeMap<GroupId, Vec<Tenure>>,
+    /// The crashes, stops and requested transfers so far, apart from those of a crash loop.
+    pub(super) single_events: u64,
+    /// The first violation of each kind that only an unmasked fault explains.
+    deferred: BTreeMap<Unmasked, Violation>,
+}
+
+impl Judge {
+    pub fn new(timing: Timing, faults: LastingFaults) -> Judge {
+        Judge {
+            timing,
+            faults,
+            away: Vec::new(),
+            tenures: BTreeMap::new(),
+            single_events: 0,
+            deferred: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the cluster at its worst between the two times.
+    pub(super) fn paths(&self, standard: Standard, from_us: u64, until_us: u64) -> Paths<'_> {
+        let is_present = |member: &usize| self.was_present(*member, from_us, until_us);
+        Paths {
+            timing: &self.timing,
+            standard,
+            faults: self.faults.begun_by(until_us).collect(),
+            present: (0..self.timing.members).filter(is_present).collect(),
+        }
+    }
+
+    pub(super) fn absences(
+        &self,
+        member: usize,
+        from_us: u64,
+        until_us: u64,
+    ) -> impl Iterator<Item = &Away> {
+        let overlaps = move |it: &&Away| it.from_us <= until_us && from_us < it.until_us;
+        self.away.iter().filter(move |it| it.member == member).filter(overlaps)
+    }
+
+    /// Returns whether `member` has run, and has been caught up, throughout the two times.
+    pub fn was_present(&self, member: usize, from_us: u64, until_us: u64) -> bool {
+        self.absences(member, from_us, until_us).next().is_none()
+    }
+
+    /// Returns the member that has led `group` throughout the two times, if there is one.
+    pub fn leader_during(&self, group: GroupId, from_us: u64, until_us: u64) -> Option<usize> {
+        let mut tenures = self.tenures.get(&group)?.iter();
+        let tenure = tenures.rfind(|it| it.from_us <= from_us && until_us < it.until_us)?;
+        Some(tenure.member)
+    }
+
+    /// Returns when the cluster must have worked around all that has happened until `now_us`.
+    pub(super) fn masked_at_us(&self, now_us: u64) -> u64 {
+        let onsets = self.faults.begun_by(now_us).map(|it| it.from_us);
+        let departures = self.away.iter().map(|it| it.from_us).filter(|at_us| *at_us <= now_us);
+        let latest_us = onsets.chain(departures).max().unwrap_or(0);
+        latest_us + MASKING_ELECTIONS * self.timing.election_us
+    }
+
+    pub fn on_single_event(&mut self) {
+        self.single_events += 1;
+    }
+
+    pub fn on_absence(&mut self, now_us: u64, member: usize, how: Absence) {
+        self.away.push(Away { member, how, from_us: now_us, until_us: NEVER_US });
+        if how == Absence::Stopping {
+            return;
+        }
+
+        let latest = self.tenures.values_mut().filter_map(|tenures| tenures.last_mut());
+        for tenure in latest.filter(|it| it.member == member) {
+            tenure.until_us = tenure.until_us.min(now_us);
+        }
+    }
+
+    /// Records that `member` runs again. It gets the time to connect, and to fetch what it has missed.
+    pub fn on_return(&mut self, now_us: u64, member: usize) {
+        let mut paths = self.paths(Standard::MembersUsed, now_us, now_us);
+        paths.present = (0..self.timing.members).collect();
+        let writes_us = paths.present.iter().map(|it| paths.demand_us(Demand::Write, member, *it));
+        let write_us = writes_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
+
+        // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
+        let catch_up_us = self.timing.redial_us + self.timing.tick_us + 3 * write_us;
+        for away in self.away.iter_mut().filter(|it| it.member == member) {
+            away.until_us = away.until_us.min(now_us + catch_up_us);
+        }
+    }
+
+    /// Keeps a violation for the end of the run, so that it hides no other. Of several, the rarest
+    /// kind is reported.
+    pub fn defer(&mut self, kind: Unmasked, checked: Checked) {
+        if let Err(violation) = checked {
+            self.deferred.entry(kind).or_insert(violation);
+        }
+    }
+
+    /// Fails if clients or operators were served worse than the best quorum allows.
+    pub fn check_masking(&mut self) -> Checked {
+        self.deferred.pop_first().map_or(Ok(()), |(_, violation)| Err(violation))
+    }
+}

@@ -1,0 +1,227 @@
+//! Derives how long a request may take, by adding up the hops and syncs on its path.
+//!
+//! Each part counts with the longest time that the plan and the lasting faults can give it.
+
+use super::{Device, LastingFault, NEVER_US};
+use crate::faults::Fault;
+use crate::plan::{MS, Plan};
+
+/// The syncs of the checkpoint that is running, and of the one that a write may have to wait for.
+const CHECKPOINT_SYNCS: u64 = 16;
+
+/// The interval at which a leader looks for expired leases.
+const EXPIRY_SCAN_US: u64 = 500 * MS;
+
+/// Nobody expects the cluster to move its leader, or its clients, for a delay below this.
+const NEGLIGIBLE_US: u64 = 20 * MS;
+
+/// What a request needs from the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    /// Only the member's own state.
+    Local,
+    Write,
+    Read,
+    /// The leader's answer, once a quorum has confirmed it.
+    Renewal,
+    /// The news of an entry that the leader has committed.
+    Event,
+    /// The leader's notice of a timer that has run out, and the write that results.
+    Expiry,
+}
+
+/// The longest times of a tier's steps without any fault.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    pub members: usize,
+    pub tick_us: u64,
+    pub election_us: u64,
+    pub request_timeout_us: u64,
+    /// One message between two members.
+    pub link_us: u64,
+    /// The way from a client to its member and back.
+    pub client_us: u64,
+    /// One iteration of the core, with the hand-overs around it.
+    pub step_us: u64,
+    /// Applying the entries that are due, and publishing them.
+    pub apply_us: u64,
+    /// One write and its sync.
+    pub sync_us: u64,
+    /// The syncs in a row that can keep the WAL busy, as when it changes to another segment.
+    pub syncs_in_a_row: u64,
+    /// The time until the peers have noticed a member that has just started.
+    pub redial_us: u64,
+    /// How long a member that has returned must stay before it can get the leadership back.
+    pub healthy_us: u64,
+}
+
+impl Timing {
+    /// Returns the times of the `members` tier.
+    pub fn of(plan: &Plan) -> Timing {
+        Timing {
+            members: plan.members,
+            tick_us: plan.tick_us,
+            election_us: plan.election_us(),
+            request_timeout_us: plan.request_timeout_us(),
+            link_us: plan.delay.min_us + 3 * plan.delay.mean_us,
+            client_us: 2 * MS,
+            step_us: 100,
+            apply_us: 4 * (plan.apply_us + 400),
+            sync_us: plan.write_us + plan.sync_us,
+            syncs_in_a_row: 1,
+            redial_us: plan.tick_us,
+            healthy_us: 5 * plan.tick_us,
+        }
+    }
+}
+
+/// Which faults a bound allows for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standard {
+    /// Those of the members that the request uses. Each of them also waits for its own disks.
+    MembersUsed,
+    /// Only those that no choice of a leader and a quorum can avoid.
+    BestQuorum,
+}
+
+/// The cluster as a request finds it.
+pub struct Paths<'a> {
+    pub timing: &'a Timing,
+    pub standard: Standard,
+    pub faults: Vec<&'a LastingFault>,
+    /// The members that run and have caught up.
+    pub present: Vec<usize>,
+}
+
+impl Paths<'_> {
+    fn delay_us(&self, is_hit: impl Fn(&LastingFault) -> bool) -> u64 {
+        let total_us: u64 = self.faults.iter().filter(|it| is_hit(it)).map(|it| it.delay_us).sum();
+        total_us.min(NEVER_US)
+    }
+
+    fn disk_delay_us(&self, member: usize, device: Device) -> u64 {
+        self.delay_us(|it| it.device() == Some(device) && it.affects(member))
+    }
+
+    fn sync_us(&self, member: usize) -> u64 {
+        self.timing.sync_us + self.disk_delay_us(member, Device::Wal)
+    }
+
+    /// Returns how long the member's own WAL can hold up something that does not need it.
+    fn own_sync_us(&self, member: usize) -> u64 {
+        match self.standard {
+            Standard::MembersUsed => self.sync_us(member),
+            Standard::BestQuorum => self.timing.sync_us,
+        }
+    }
+
+    /// Returns how long a write can wait for memory, which only a checkpoint frees.
+    fn checkpoint_us(&self, member: usize) -> u64 {
+        match self.standard {
+            Standard::MembersUsed => CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store),
+            Standard::BestQuorum => 0,
+        }
+    }
+
+    /// A starved process may be waiting when the work arrives, and may have to wait again before its end.
+    fn cpu_us(&self, member: usize) -> u64 {
+        2 * self.delay_us(|it| it.fault == Fault::Starved && it.affects(member))
+    }
+
+    /// Returns the time until the member's core has handled an input.
+    pub fn step_us(&self, member: usize) -> u64 {
+        let disk_us = self.timing.syncs_in_a_row * self.own_sync_us(member);
+        self.timing.step_us + self.cpu_us(member) + disk_us
+    }
+
+    /// Returns the time until `to` has handled a message. A connection needs both directions.
+    fn hop_us(&self, from: usize, to: usize) -> u64 {
+        if from == to {
+            return 0;
+        }
+
+        let is_hit =
+            |it: &LastingFault| it.links.iter().any(|l| [(from, to), (to, from)].contains(l));
+        self.timing.link_us + self.delay_us(is_hit) + self.step_us(to)
+    }
+
+    /// Returns the time until a quorum has answered the leader, after a sync if `is_durable`.
+    fn round_us(&self, leader: usize, is_durable: bool) -> u64 {
+        let answer_us = |&voter: &usize| {
+            let sync_us = if is_durable { self.sync_us(voter) + self.cpu_us(voter) } else { 0 };
+            self.hop_us(leader, voter) + sync_us + self.hop_us(voter, leader)
+        };
+        let mut answers_us = Vec::from_iter(self.present.iter().map(answer_us));
+        answers_us.sort_unstable();
+
+        answers_us.get(self.timing.members / 2).copied().unwrap_or(NEVER_US)
+    }
+
+    /// Returns the time from a commit at `leader` until `member` has applied the entry.
+    fn event_us(&self, member: usize, leader: usize) -> u64 {
+        let apply_us = self.timing.apply_us + self.cpu_us(member) + self.checkpoint_us(member);
+        self.hop_us(leader, member) + self.own_sync_us(member) + apply_us + self.step_us(member)
+    }
+
+    /// Returns how long `demand` may take at `member`, while `leader` leads.
+    pub fn demand_us(&self, demand: Demand, member: usize, leader: usize) -> u64 {
+        let to_leader_us = self.step_us(member) + self.hop_us(member, leader);
+
+        // The leader asks for one confirmation at a time, so a read may have to wait for the previous one.
+        let confirmation_us = 2 * self.round_us(leader, false);
+
+        let took_us = match demand {
+            Demand::Local => self.step_us(member) + self.timing.apply_us,
+            Demand::Event => self.event_us(member, leader),
+            Demand::Write => {
+                let space_us = self.checkpoint_us(member) + self.checkpoint_us(leader);
+                space_us
+                    + to_leader_us
+                    + self.round_us(leader, true)
+                    + self.event_us(member, leader)
+            }
+            Demand::Read => to_leader_us + confirmation_us + self.event_us(member, leader),
+            Demand::Renewal => {
+                let applied_us = self.event_us(leader, leader);
+                to_leader_us + confirmation_us + applied_us + self.hop_us(leader, member)
+            }
+            Demand::Expiry => {
+                let scan_us = EXPIRY_SCAN_US + self.timing.tick_us;
+                let renewal_us = self.demand_us(Demand::Renewal, leader, leader);
+                scan_us + renewal_us + self.demand_us(Demand::Write, leader, leader)
+            }
+        };
+        took_us.min(NEVER_US)
+    }
+
+    /// Returns whether `member` always hears from `leader` within an election timeout.
+    pub fn stays_in_touch(&self, member: usize, leader: usize) -> bool {
+        let silence_us = self.timing.tick_us + self.step_us(leader) + self.hop_us(leader, member);
+        member == leader || silence_us < self.timing.election_us
+    }
+
+    /// Returns whether no timeout can depose `leader`.
+    pub fn is_steady(&self, leader: usize) -> bool {
+        let silence_us = self.timing.tick_us + self.round_us(leader, false);
+        self.present.contains(&leader) && silence_us < self.timing.election_us
+    }
+
+    /// Returns whether a fault that is worth avoiding affects `member`, and spares another.
+    pub fn is_impaired(&self, member: usize) -> bool {
+        self.faults.iter().any(|it| {
+            let is_avoidable = it.members.len() < self.timing.members || it.delay_us == NEVER_US;
+            it.affects(member) && it.delay_us > NEGLIGIBLE_US && is_avoidable
+        })
+    }
+
+    /// Returns the longest time from the beginning of a campaign to its victory. If two members
+    /// campaign at once, one defers to the other, which takes a second pre-vote.
+    pub fn election_us(&self) -> u64 {
+        let of_candidate = |&candidate: &usize| {
+            let pre_vote_us = self.step_us(candidate) + self.round_us(candidate, false);
+            let vote_us = self.sync_us(candidate) + self.round_us(candidate, true);
+            2 * pre_vote_us + vote_us
+        };
+        self.present.iter().map(of_candidate).max().unwrap_or(NEVER_US).min(NEVER_US)
+    }
+}

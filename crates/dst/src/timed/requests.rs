@@ -1,0 +1,263 @@
+//! Judges how long a request has taken, and whether it was allowed to fail.
+//!
+//! A change of leader restarts the request's time. `elections` judges how long that change takes.
+
+use super::judge::Tenure;
+use super::paths::{Paths, Standard};
+use super::{Absence, Demand, Device, Judge, NEVER_US, Unmasked, millis};
+use crate::ensure;
+use crate::faults::Fault;
+use crate::kit::raft::Checked;
+use quorate_engine::types::GroupId;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestEnd {
+    Served,
+    /// The member has answered with this error, which says that it could not serve the request.
+    Failed(String),
+    /// Nothing has come back yet.
+    Unanswered,
+}
+
+/// A request, or the wait for an event or an expiry, as its client has seen it.
+#[derive(Clone, Debug)]
+pub struct Request {
+    pub what: String,
+    pub group: GroupId,
+    pub member: usize,
+    /// What the request needs, one after the other.
+    pub demands: Vec<Demand>,
+    pub began_us: u64,
+    pub ended_us: u64,
+    pub end: RequestEnd,
+    /// When the request has passed each point that the tier can see.
+    pub stages: Vec<(&'static str, u64)>,
+}
+
+impl Request {
+    fn bound_us(&self, paths: &Paths<'_>, leader: usize) -> u64 {
+        let each = self.demands.iter().map(|it| paths.demand_us(*it, self.member, leader));
+        paths.timing.client_us + each.sum::<u64>()
+    }
+
+    fn describe(&self) -> String {
+        let Request { what, group, member, began_us, ended_us, .. } = self;
+        let took = millis(ended_us - began_us);
+        let end = match &self.end {
+            RequestEnd::Served => format!("took {took}"),
+            RequestEnd::Failed(error) => format!("failed after {took} with {error}"),
+            RequestEnd::Unanswered => format!("was still waiting after {took}"),
+        };
+
+        let mut text = format!("group {group}: {what} at member {member} {end}");
+        text += &format!(" (it began at {}", millis(*began_us));
+        for (stage, at_us) in &self.stages {
+            text += &format!(", {stage} after {}", millis(at_us.saturating_sub(*began_us)));
+        }
+        text + ")"
+    }
+}
+
+impl Judge {
+    pub fn check_request(&mut self, request: &Request) -> Checked {
+        self.check_failure(request)?;
+        self.check_duration(request)?;
+        self.check_timeout(request, Standard::MembersUsed)?;
+
+        self.defer(Unmasked::HeldRequest, self.check_timeout(request, Standard::BestQuorum));
+        let kind = match self.is_stopped_by_store(request) {
+            true => Unmasked::StoppedWrites,
+            false => Unmasked::SlowRequest,
+        };
+        self.defer(kind, self.check_best_quorum(request));
+        Ok(())
+    }
+
+    fn lasting(&self, request: &Request) -> String {
+        self.faults.describe(request.ended_us)
+    }
+
+    /// A request survives a change of leader, so only its timeout or its member's absence may end it.
+    fn check_failure(&self, request: &Request) -> Checked {
+        let Request { member, began_us, ended_us, .. } = *request;
+        let is_timed_out =
+            ended_us - began_us + self.timing.tick_us >= self.timing.request_timeout_us;
+        ensure!(
+            !matches!(request.end, RequestEnd::Failed(_))
+                || is_timed_out
+                || !self.was_present(member, began_us, ended_us),
+            "needless-failure",
+            "{}, before its timeout; the run has {}",
+            request.describe(),
+            self.lasting(request)
+        );
+        Ok(())
+    }
+
+    /// Returns the part of the request's time in which its member was present, if there is one.
+    fn attended(&self, request: &Request) -> Option<(u64, u64)> {
+        let (mut from_us, mut until_us) = (request.began_us, request.ended_us);
+        for away in self.absences(request.member, request.began_us, request.ended_us) {
+            match away.from_us <= from_us {
+                true => from_us = from_us.max(away.until_us),
+                false => until_us = until_us.min(away.from_us),
+            }
+        }
+        (from_us < until_us).then_some((from_us, until_us))
+    }
+
+    fn check_duration(&self, request: &Request) -> Checked {
+        let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
+        let paths = self.paths(Standard::MembersUsed, from_us, until_us);
+
+        for tenure in self.tenures.get(&request.group).into_iter().flatten() {
+            let leader = tenure.member;
+            if !paths.is_steady(leader) || !paths.stays_in_touch(request.member, leader) {
+                continue;
+            }
+
+            let start_us = from_us.max(self.settled_at_us(request, tenure));
+            let bound_us = request.bound_us(&paths, leader);
+            ensure!(
+                until_us.min(tenure.until_us) <= start_us + bound_us,
+                "slow-request",
+                "{}. With member {leader} as the leader, {:?} may take {} from {} on; the run has {}",
+                request.describe(),
+                request.demands,
+                millis(bound_us),
+                millis(start_us),
+                self.lasting(request)
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns when the request's member must have applied the first entry of a new leader. That tells
+    /// it which writes to resend. One more round trip finds the end of its log.
+    fn settled_at_us(&self, request: &Request, tenure: &Tenure) -> u64 {
+        let paths = self.paths(Standard::MembersUsed, tenure.from_us, request.ended_us);
+        let write_us = paths.demand_us(Demand::Write, request.member, tenure.member);
+        if write_us < NEVER_US {
+            return tenure.from_us + 2 * write_us;
+        }
+
+        // A later absence has taken the quorum, or the member can only read.
+        tenure.from_us + self.timing.request_timeout_us
+    }
+
+    /// A member that runs must end each request, even if it cannot serve it.
+    fn check_timeout(&self, request: &Request, standard: Standard) -> Checked {
+        let Request { member, began_us, ended_us, .. } = *request;
+        let has_timeout = |it: &Demand| !matches!(it, Demand::Event | Demand::Expiry);
+        let is_excused = |how| how != Absence::Hung || standard == Standard::MembersUsed;
+        if !request.demands.iter().all(has_timeout)
+            || self.absences(member, began_us, ended_us).any(|it| is_excused(it.how))
+        {
+            return Ok(());
+        }
+
+        let paths = self.paths(standard, began_us, ended_us);
+        let each_us =
+            self.timing.request_timeout_us + self.timing.tick_us + 3 * paths.step_us(member);
+        let limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
+        let cause = match standard {
+            Standard::MembersUsed => "whatever delays the member",
+            Standard::BestQuorum => "but the member waits for its disk",
+        };
+        ensure!(
+            ended_us - began_us <= limit_us,
+            "request-hangs",
+            "{}. It must end within {}, {cause}; the run has {}",
+            request.describe(),
+            millis(limit_us),
+            self.lasting(request)
+        );
+        Ok(())
+    }
+
+    fn is_stopped_by_store(&self, request: &Request) -> bool {
+        let is_hung = |member| {
+            let mut faults = self.faults.begun_by(request.began_us);
+            faults.any(|it| it.fault == Fault::HungStore && it.affects(member))
+        };
+        let leader = self.leader_during(request.group, request.began_us, request.ended_us);
+        let is_write = request.demands.contains(&Demand::Write);
+        is_write && request.end != RequestEnd::Served && leader.is_some_and(is_hung)
+    }
+
+    fn check_best_quorum(&self, request: &Request) -> Checked {
+        let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
+        let paths = self.paths(Standard::BestQuorum, from_us, until_us);
+
+        // A member whose store saves nothing must send its clients elsewhere.
+        let has_store = |member| {
+            let mut faults = paths.faults.iter().filter(|it| it.device() == Some(Device::Store));
+            !faults.any(|it| it.affects(member) && it.delay_us == NEVER_US)
+        };
+        if !has_store(request.member) || !paths.faults.iter().any(|it| it.fault != Fault::CrashLoop)
+        {
+            return Ok(());
+        }
+
+        // Any member may lead that is not impaired, and distance alone is no reason to hand over.
+        let is_distant = |member| {
+            paths.faults.iter().all(|it| !it.affects(member) || it.fault == Fault::DistantLink)
+        };
+        let mut leaders = paths.present.clone();
+        if leaders.iter().any(|it| !paths.is_impaired(*it)) {
+            leaders.retain(|it| !paths.is_impaired(*it) || is_distant(*it));
+        }
+        let of_leader = |leader: &usize| match paths.stays_in_touch(request.member, *leader) {
+            true => request.bound_us(&paths, *leader),
+            false => NEVER_US,
+        };
+        let bound_us = leaders.iter().map(of_leader).max().unwrap_or(NEVER_US);
+
+        // A request that meets a transfer or an election is judged once the new leader has settled.
+        let tenures = self.tenures.get(&request.group).into_iter().flatten();
+        let changed_us = tenures.map(|it| it.from_us).filter(|it| *it <= until_us).max();
+        let settled_us = changed_us.map_or(0, |it| it + self.timing.election_us);
+        let start_us = from_us.max(self.masked_at_us(until_us)).max(settled_us);
+
+        let cause = match self.is_stopped_by_store(request) {
+            true => "the leader's store is hung",
+            false => "it has waited for a slow member",
+        };
+        ensure!(
+            until_us <= start_us + bound_us,
+            "unmasked-fault",
+            "{}. The best quorum allows {}, but {cause}; the run has {}",
+            request.describe(),
+            millis(bound_us),
+            self.lasting(request)
+        );
+        Ok(())
+    }
+
+    /// Checks a timer that was due at `request.began_us`, and that each new leader restarts for
+    /// `restart_us`. The request's member does not matter.
+    pub fn check_expiry(&self, request: &Request, restart_us: u64) -> Checked {
+        for tenure in self.tenures.get(&request.group).into_iter().flatten() {
+            let (leader, until_us) = (tenure.member, request.ended_us.min(tenure.until_us));
+            let at_leader = Request { member: leader, ..request.clone() };
+            let start_us =
+                request.began_us.max(self.settled_at_us(&at_leader, tenure) + restart_us);
+            if until_us <= start_us {
+                continue;
+            }
+
+            let paths = self.paths(Standard::MembersUsed, start_us, until_us);
+            let bound_us = at_leader.bound_us(&paths, leader);
+            ensure!(
+                until_us <= start_us + bound_us || !paths.is_steady(leader),
+                "slow-expiry",
+                "{}. It may take {} from {} on; the run has {}",
+                at_leader.describe(),
+                millis(bound_us),
+                millis(start_us),
+                self.lasting(request)
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! What etcd's calls and leases may cost in a timed run.
+
+use super::{Etcd, World};
+use crate::checkers::call::{Answer, Call};
+use crate::plan::SECOND;
+use quorate::api::errors;
+use quorate::kv::types::{Command, GroupId, LeaseId};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::timed::{Demand, Request, RequestEnd};
+use quorate_dst::world::Slot;
+use std::collections::BTreeMap;
+use tonic::Code;
+
+/// A lease that lasts longer than this outlives any run.
+const TTL_SECONDS_MAX: i64 = 24 * 3_600;
+
+/// The latest time at which each lease can have been granted or renewed.
+#[derive(Default)]
+pub struct Renewals(BTreeMap<(GroupId, LeaseId), u64>);
+
+impl Renewals {
+    /// Records that `call` takes effect by `at_us`, if it ever does.
+    pub fn expect(&mut self, group: GroupId, call: &Call, at_us: u64) {
+        if let Call::KeepAlive(id) | Call::Write(Command::LeaseGrant { id, .. }) = call {
+            let latest_us = self.0.entry((group, *id)).or_default();
+            *latest_us = at_us.max(*latest_us);
+        }
+    }
+}
+
+pub fn demands(world: &World, call: &Call, answer: Option<&Answer>) -> Vec<Demand> {
+    // A long range is read in several slices.
+    let mut demands = match call {
+        // It waits for the steps of the compaction, and for a checkpoint.
+        Call::Write(Command::Compact(compact)) if compact.physical => return Vec::new(),
+        Call::Write(Command::Txn(_)) => vec![Demand::Write, Demand::Local],
+        Call::Write(_) => vec![Demand::Write],
+        Call::KeepAlive(_) | Call::LeaseTtl(_) => vec![Demand::Renewal],
+        _ if call.is_serializable() => vec![Demand::Local, Demand::Local],
+        _ => vec![Demand::Read, Demand::Local],
+    };
+
+    // A lease that has run out is reported as gone only once its revocation is applied.
+    let is_alive = matches!(answer, Some(Answer::KeptAlive { ttl_seconds: 1.. }));
+    if matches!(call, Call::KeepAlive(_)) && !is_alive {
+        demands.push(Demand::Expiry);
+    }
+
+    // A renewal clears the lease's checkpoint, and a forwarded one is then confirmed again.
+    let has_checkpoints = |slot: &Slot<Etcd>| {
+        let live = slot.live.as_ref();
+        live.is_none_or(|it| it.member.core.extension.config.lease_checkpoint_ms.is_some())
+    };
+    if matches!(call, Call::KeepAlive(_)) && world.slots.iter().any(has_checkpoints) {
+        demands.extend([Demand::Write, Demand::Renewal]);
+    }
+
+    // A member may need a read barrier to learn of a token, or of a lease's keys.
+    if world.app.plan.auth.on {
+        demands.push(Demand::Read);
+    }
+    demands
+}
+
+pub fn is_unserved(answer: &Answer) -> bool {
+    let Answer::Failed { error, .. } = answer else { return false };
+    let code = errors::row(error).0;
+    matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
+}
+
+/// Checks that no lease has outlived its last renewal by much more than its TTL.
+pub fn check_abandoned_leases(world: &mut World) -> Checked {
+    let (now_us, election_us) = (world.now_us, world.plan.election_us());
+
+    let open = world.clients.iter().flat_map(|client| client.open.values());
+    open.for_each(|it| world.app.renewals.expect(it.group, &it.call, now_us));
+
+    for group in world.groups() {
+        let leases = Vec::from_iter(world.app.history.model(group).lease_ttls());
+        for (id, ttl_seconds) in leases {
+            let ttl_us = ttl_seconds.min(TTL_SECONDS_MAX) as u64 * SECOND;
+            let due_us = *world.app.renewals.0.entry((group, id)).or_insert(now_us) + ttl_us;
+            if now_us <= due_us {
+                continue;
+            }
+
+            let expiry = Request {
+                what: format!("the expiry of lease {:x}", id.0),
+                group,
+                member: 0,
+                demands: vec![Demand::Expiry],
+                began_us: due_us,
+                ended_us: now_us,
+                end: RequestEnd::Unanswered,
+                stages: Vec::new(),
+            };
+            world.judge().check_expiry(&expiry, ttl_us + election_us)?;
+        }
+    }
+    Ok(())
+}
