@@ -192,7 +192,7 @@ pub fn space() -> Space {
         Timeouts,
         Main,
         Migration,
-        Operator,
+        Main,
         Application,
         Embedded,
         Main,
@@ -209,6 +209,7 @@ pub fn space() -> Space {
         faults: FAULTS.to_vec(),
         aims: FAULTS.iter().copied().filter(can_aim).collect(),
         parts: parts.map(|it| (ONLY, it as u64)).into(),
+        ..Space::default()
     }
 }
 

@@ -46,7 +46,8 @@ use std::sync::{Arc, Mutex};
 /// The WAL directory of a member that keeps its WAL outside its data directory.
 const WAL_DIR: &str = "/elsewhere/wal";
 
-const STEPS: usize = 14;
+/// The numbers of random steps, of which a run draws one. Most bugs need only a few steps.
+const STEP_COUNTS: [usize; 4] = [3, 5, 5, 14];
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -190,19 +191,8 @@ pub async fn run(world: Arc<World>) -> Checked {
         })
         .await;
     });
-    let deck: Vec<Step> =
-        WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
-    let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
-    let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
-    let last = [
-        Step::TestBackups,
-        Step::ForceNewCluster,
-        Step::ForceRemovedMember,
-        Step::InterruptTakeovers,
-    ];
-    let steps: Vec<Step> = first.into_iter().chain(drawn).chain(last).collect();
     let mut checked = Ok(());
-    for step in steps {
+    for step in operator.draw_steps() {
         world.recorder.event(0xe1, step as u64, &[]);
         world.recorder.note(|| format!("operator: {step:?}"));
         let goal = format!("the operator's step {step:?}");
@@ -218,6 +208,22 @@ pub async fn run(world: Arc<World>) -> Checked {
 }
 
 impl Operator {
+    fn draw_steps(&self) -> Vec<Step> {
+        let deck: Vec<Step> =
+            WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
+        let count = STEP_COUNTS[self.client.draw(STEP_COUNTS.len() as u64) as usize];
+
+        let mut steps = vec![Step::LoseAllAndRecreate, Step::CreateGroup];
+        steps.extend((0..count).map(|_| deck[self.client.draw(deck.len() as u64) as usize]));
+        steps.extend([
+            Step::TestBackups,
+            Step::ForceNewCluster,
+            Step::ForceRemovedMember,
+            Step::InterruptTakeovers,
+        ]);
+        steps
+    }
+
     /// Exposes half of the starts of members, until the next `check_cluster`. A second operator's snapshot
     /// could be of a wrongly restored member, so there is none.
     fn expose_starts(&self) {

@@ -198,6 +198,7 @@ impl Fault {
                 | SharedBlocks
                 | RangeDamage
                 | ManyGroups
+                | Operator
         )
     }
 

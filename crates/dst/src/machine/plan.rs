@@ -2,6 +2,7 @@
 
 use crate::faults::Fault;
 use crate::job::Job;
+use crate::plan::epilogues::EPILOGUES;
 use crate::plan::{MS, SECOND, Seed, pick};
 use Fault::*;
 use std::fmt::Debug;
@@ -9,6 +10,8 @@ use std::fmt::Debug;
 /// Seeds take turns to have these faults, so that even five seeds meet each family.
 const FAMILIES: [&[Fault]; 5] =
     [&[LostReply, Crash], &[BitRot, IdleDamage], &[NoSpace], &[ClockDrift, Partition], &[Upgrade]];
+/// A family has its epilogue in one of this many rounds of turns, beginning with the first.
+const EPILOGUE_ROUNDS: u64 = 6;
 
 /// The cluster size, number of groups and allowed faults that the user has chosen for all runs.
 /// `None` lets each run draw the value from its seed.
@@ -50,6 +53,9 @@ impl Plan {
         plan.faults.retain(|fault, is_on| *is_on && shape.faults.contains(fault));
         let mut certain = FAMILIES[seed.number as usize % FAMILIES.len()].to_vec();
         certain.retain(|fault| shape.faults.contains(fault));
+        if !(seed.number / FAMILIES.len() as u64).is_multiple_of(EPILOGUE_ROUNDS) {
+            certain.retain(|fault| !EPILOGUES.contains(fault));
+        }
         if shape.faults != Fault::ALL && !shape.faults.is_empty() {
             certain.push(pick(rng, &shape.faults));
             // These say what a crash does to unsynced writes, and inject nothing by themselves.

@@ -8,6 +8,7 @@
 //! Unrelated choices use separate random streams, so that removing one choice does not change the
 //! others.
 
+pub mod epilogues;
 pub mod releases;
 pub mod scenario;
 mod settings;

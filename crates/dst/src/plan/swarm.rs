@@ -8,6 +8,7 @@
 //! Each fault uses its own random stream for this, so adding a fault does not change the draws of
 //! the others.
 
+use super::epilogues;
 use super::scenario::{Scenario, is_short_of_space};
 use crate::faults::Fault;
 use crate::plan::Seed;
@@ -39,6 +40,7 @@ impl Swarm {
             swarm.scenario = Scenario::new(seed);
             swarm.scenario.choose(seed, &mut swarm.faults, &mut swarm.gap_ticks);
         }
+        epilogues::sample(seed, &mut swarm.faults);
         swarm
     }
 

@@ -10,6 +10,7 @@
 //! | `/again:7` | the same plan, with other decisions from the start |
 //! | `/crash.1.4500123:77` | a `Branch` at 4.500123 s, which crashes member 1; 77 seeds its details |
 
+use super::epilogues::EPILOGUES;
 use super::scenario::MOVES;
 use super::{MS, Plan, SECOND, Seed, pick};
 use crate::faults::Fault;
@@ -22,16 +23,6 @@ pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";
 /// The search branches during faults, which last minutes at most.
 const BRANCH_US_MAX: u64 = 7_200 * SECOND;
-
-/// Faults that follow the final checks, on a healed or a separate cluster. A branch would only repeat
-/// what its parent did there.
-const EPILOGUES: [Fault; 5] = [
-    Fault::DeletedFiles,
-    Fault::IdleDamage,
-    Fault::RangeDamage,
-    Fault::OlderCopy,
-    Fault::KnownLimit,
-];
 
 /// The moment at which a run leaves the run that it was derived from, by injecting another fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +135,7 @@ impl Plan {
         for Branch { fault, at_us, word, .. } in seed.reseeded.iter().filter_map(Branch::parse) {
             // Long enough for the recovery to begin, so that the next branch can aim at it.
             self.branch_end_us = at_us + (3 + word % 3) * self.election_us();
+            // A branch would only repeat its parent's epilogues.
             self.faults.extend(EPILOGUES.map(|it| (it, false)));
             if !self.on(fault) && allows(self, fault) {
                 self.aimed.insert(fault, true);

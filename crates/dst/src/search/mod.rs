@@ -15,6 +15,7 @@ use crate::faults::Fault::{self, *};
 use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
 use crate::nemesis::log_uniform;
+use crate::plan::epilogues::EPILOGUES;
 use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
@@ -63,6 +64,8 @@ const COMMANDS: &[Fault] = &[
 const ROUND_TRIP_US: (u64, u64) = (200, 30 * MS);
 /// The most suffixes of a seed, which must fit on a line.
 const SUFFIXES_MAX: usize = 16;
+/// One new plan in this many gets the next epilogue.
+const EPILOGUE_INTERVAL: u64 = 6;
 const CORPUS_SEEDS_MAX: usize = 1_000;
 /// Starting a member takes about as long as this many events.
 const EVENTS_PER_START: u64 = 300;
@@ -72,6 +75,8 @@ const EVENTS_PER_START: u64 = 300;
 pub struct Space {
     /// The faults that it may add to a plan.
     pub faults: Vec<Fault>,
+    /// The scripted scenarios at the end of a run, which some new plans get in turn.
+    pub epilogues: Vec<Fault>,
     /// The faults that a branch may inject.
     pub aims: Vec<Fault>,
     /// Suffixes of the tier's own, which new plans get in turn.
@@ -81,10 +86,14 @@ pub struct Space {
 impl Space {
     /// Returns the space of a tier that runs in `World`.
     pub fn of(faults: &[Fault]) -> Space {
-        let faults = Vec::from_iter(faults.iter().copied().filter(|it| !it.is_servers_only()));
+        let epilogues = EPILOGUES.into_iter().filter(|it| faults.contains(it)).collect();
+        let is_added = |it: &Fault| !it.is_servers_only() && !EPILOGUES.contains(it);
+        let faults = Vec::from_iter(faults.iter().copied().filter(is_added));
+
         // These two change the plan, and thereby the run before the branch.
         let can_aim = |it: &Fault| it.is_act() && !matches!(it, MoveGroup | Restored);
-        Space { aims: faults.iter().copied().filter(can_aim).collect(), faults, parts: Vec::new() }
+        let aims = faults.iter().copied().filter(can_aim).collect();
+        Space { faults, epilogues, aims, parts: Vec::new() }
     }
 }
 
@@ -195,6 +204,11 @@ impl Search {
         if !self.space.parts.is_empty() {
             let (name, value) = self.space.parts[self.plans as usize % self.space.parts.len()];
             seed.reseeded.push((name.to_owned(), value));
+        }
+        if self.plans % EPILOGUE_INTERVAL == 1 && !self.space.epilogues.is_empty() {
+            let turn = (self.plans / EPILOGUE_INTERVAL) as usize;
+            let epilogue = self.space.epilogues[turn % self.space.epilogues.len()];
+            seed.reseeded.push((format!("{WITH}{}", epilogue.name()), 1));
         }
         (0..3).for_each(|_| self.add_fault(&mut seed));
         if self.rng.chance(1, 2) {

@@ -1,0 +1,32 @@
+//! Decides which runs have an *epilogue*: a scripted scenario that follows the final checks, on the
+//! healed cluster or on a separate one.
+//!
+//! An epilogue can cost more than the rest of its run, and depends little on what came before it. So
+//! few seeds draw one, and the search adds them in turn instead of with the other faults.
+
+use super::Seed;
+use crate::faults::Fault;
+use std::collections::BTreeMap;
+
+/// The faults that occur only in an epilogue.
+pub const EPILOGUES: [Fault; 6] = [
+    Fault::RangeDamage,
+    Fault::IdleDamage,
+    Fault::KnownLimit,
+    Fault::DeletedFiles,
+    Fault::OlderCopy,
+    Fault::UnknownTree,
+];
+
+/// Of the seeds that draw an epilogue's fault, one in this many keeps it.
+const KEPT_ONE_IN: u64 = 6;
+
+/// Removes most epilogues from the faults that a seed has drawn.
+pub fn sample(seed: &Seed, faults: &mut BTreeMap<Fault, bool>) {
+    let mut rng = seed.stream("epilogues");
+    for epilogue in EPILOGUES {
+        if !rng.chance(1, KEPT_ONE_IN) {
+            faults.insert(epilogue, false);
+        }
+    }
+}
