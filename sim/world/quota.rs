@@ -14,7 +14,6 @@ use quorate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use quorate::kv::types::{Command, GroupId, KeyRange};
-use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::CLUSTER;
@@ -33,11 +32,11 @@ pub(crate) impl World {
     /// full quota of writes at the same time. Tombstones need an allowance because a delete uses
     /// space before it frees any.
     ///
-    /// Runs with the `freeze-all` fault, which pauses all members, are not checked. In those runs,
-    /// requests time out but stay in the Raft logs, where no member counts them against the quota.
+    /// The check ends once the `freeze-all` fault has paused all members. Requests then time out but
+    /// stay in the Raft logs, where no member counts them against the quota.
     fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.app.plan;
-        if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
+        if plan.quota_bytes == 0 || self.chaos.frozen_until_us > 0 {
             return Ok(());
         }
         let keys = plan.hot_keys + plan.cold_keys;

@@ -190,7 +190,7 @@ impl Scenario {
         }
         let Err(status) = answer else { return Ok(()) };
         if status.code() == tonic::Code::DataLoss && !self.is_source_lost() {
-            self.check(check_equal("the hash at the switch", "equal", status.message()));
+            self.check_agreement(check_equal("the hash at the switch", "equal", status.message()));
         }
         // A switch that began is progress, even if it was aborted.
         if status.message().contains("was aborted") {
@@ -205,6 +205,8 @@ impl Scenario {
         for alarm in source.alarm(AlarmRequest::default()).await?.into_inner().alarms {
             if !self.is_disarmed.swap(true, Relaxed) {
                 self.end_epoch();
+                let revision = lock(&self.newest)[SOURCE].revision;
+                lock(&self.history).split_after(revision);
             }
             let action = AlarmAction::Deactivate as i32;
             source
@@ -249,14 +251,18 @@ impl Scenario {
         let is_promised = side == FOLLOWER || !self.have_readers_moved.load(Relaxed);
         lock(&self.history).roles.insert(name.clone(), is_promised);
         let roles = auth.role_list(AuthRoleListRequest {}).await?.into_inner().roles;
-        self.check(check_equal("a role that was just added", true, roles.contains(&name)));
+        self.check_agreement(check_equal(
+            "a role that was just added",
+            true,
+            roles.contains(&name),
+        ));
         Ok(())
     }
 
     pub(super) fn back_up_source(&self) {
         let source = &self.bridge.source;
-        *lock(&self.backup) =
-            source.hosts().map(|host| source.with(host, |machine| machine.disk.fork())).collect();
+        let disks = source.hosts().map(|host| source.with(host, |machine| machine.disk.fork()));
+        *lock(&self.backup) = (disks.collect(), lock(&self.history).newest);
     }
 
     /// Puts the source back on its backup, or replaces it with a new cluster. The clients' history ends.
@@ -264,8 +270,12 @@ impl Scenario {
         self.end_epoch();
         self.is_source_restored.store(true, Relaxed);
         self.clients[FOLLOWER].world.quiet.store(true, Relaxed);
+
+        let (disks, revision) = std::mem::take(&mut *lock(&self.backup));
+        lock(&self.history).split_after(if is_replaced { 0 } else { revision });
+
         let source = &self.bridge.source;
-        for (host, disk) in source.hosts().zip(std::mem::take(&mut *lock(&self.backup))) {
+        for (host, disk) in source.hosts().zip(disks) {
             source.kill(host, true);
             disk.crash();
             source.with(host, |machine| {

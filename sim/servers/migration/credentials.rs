@@ -44,6 +44,7 @@ impl Scenario {
     pub(super) async fn set_password(&self, side: usize, number: u64) -> Result<(), Status> {
         self.passwords[side].store(number, Relaxed);
         let Some((name, password)) = self.login(side) else { return Ok(()) };
+        lock(&self.changed_users).insert(name.clone());
         let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
         let channel = self.channel(SOURCE, self.clients[SOURCE].any_host());
         AuthClient::new(channel).user_change_password(request).await.map(drop)
@@ -74,7 +75,8 @@ impl Scenario {
                 Err(status) if is(&status, &ApiError::PermissionDenied) => false,
                 shown => shown.map(|_| true)?,
             };
-            self.check(check_equal(&format!("{own}'s token shows {name}"), name == own, is_shown));
+            let what = format!("{own}'s token shows {name}");
+            self.recorder().check(check_equal(&what, name == own, is_shown));
         }
         Ok(())
     }

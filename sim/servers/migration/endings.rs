@@ -14,11 +14,13 @@ use madsim::task::JoinHandle;
 use quorate::api::proto::etcdserverpb::AlarmRequest;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::{MigrationPhase, MigrationPromoteRequest};
+use quorate::kv::auth::AuthState;
 use quorate::kv::types::command::{CompactRequest, RangeRequest};
 use quorate::kv::types::{Command, KeyRange, LeaseId};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::rule;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::Status;
 
@@ -195,7 +197,9 @@ impl Scenario {
             world.liveness.step_done();
         }
         world.join_racers().await;
-        self.check(lock(&self.history).record.check_linearizable().map(drop));
+
+        // `end_epoch` has checked the calls before an accident.
+        self.check_agreement(lock(&self.history).record.check_linearizable().map(drop));
         Ok(())
     }
 
@@ -310,14 +314,26 @@ impl Scenario {
         for (role, _) in requested.iter().filter(|(_, is_promised)| **is_promised) {
             check_equal("a role", Some(role), own.roles().find(|name| *name == role))?;
         }
+
         // A request that raced with the switch may have changed only one side.
-        if self.deck.contains(&ChangePassword)
-            || requested.keys().any(|role| {
-                theirs.roles().any(|name| name == role) != own.roles().any(|name| name == role)
-            })
-        {
-            return Ok(());
+        let has_role = |state: &AuthState, role: &String| state.roles().any(|name| name == role);
+        let raced = requested.keys().filter(|role| has_role(&theirs, role) != has_role(&own, role));
+        let raced: BTreeSet<&String> = raced.collect();
+        let changed_users = lock(&self.changed_users);
+        if raced.is_empty() && changed_users.is_empty() {
+            return check_equal("the users and roles", theirs, own);
         }
-        check_equal("the users and roles", theirs, own)
+
+        // Leave out those roles and passwords, and the auth revision, which counts their changes.
+        let [theirs, own] = [theirs, own].map(|state| {
+            let users = Vec::from_iter(state.users().map(|(name, user)| {
+                let hash = user.password_hash.clone().filter(|_| !changed_users.contains(name));
+                (name.clone(), hash, user.roles.clone())
+            }));
+            let roles = state.roles().filter(|role| !raced.contains(role));
+            let roles = Vec::from_iter(roles.map(|role| (role.clone(), state.permissions(role))));
+            (state.is_enabled(), users, roles)
+        });
+        check_equal("the other users and roles", theirs, own)
     }
 }

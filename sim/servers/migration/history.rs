@@ -33,11 +33,26 @@ pub struct History {
     pub roles: BTreeMap<String, bool>,
     /// The revisions that a promotion has skipped. What the source did in them is lost.
     pub lost: Range<i64>,
+    /// The last revision that all sides share, once an operator's accident has split the history.
+    last_shared: Option<i64>,
 }
 
 impl History {
+    /// Records that the sides may differ after `revision`. Everything up to it is still checked.
+    pub fn split_after(&mut self, revision: i64) {
+        self.last_shared = Some(self.last_shared.map_or(revision, |it| it.min(revision)));
+    }
+
+    fn is_shared(&self, revision: i64) -> bool {
+        self.last_shared.is_none_or(|last| revision <= last)
+    }
+
     /// Checks the events that a watcher of all keys has received for `revision`. It expected `next`.
     pub fn events(&mut self, now_us: u64, next: i64, revision: i64, events: Vec<Event>) -> Checked {
+        if !self.is_shared(next) {
+            return Ok(());
+        }
+
         ensure!(
             revision == next,
             "migration-events",
@@ -64,7 +79,7 @@ impl History {
     /// Checks that a watcher which expected `next` was rightly canceled for a compaction.
     pub fn canceled(&self, next: i64, compacted: i64) -> Checked {
         ensure!(
-            next < compacted && compacted <= self.compacted,
+            next < compacted && compacted <= self.compacted || !self.is_shared(compacted),
             "migration-events",
             "a watcher at revision {next} was canceled for a compaction at {compacted}; the newest is at {}",
             self.compacted
@@ -73,6 +88,10 @@ impl History {
     }
 
     pub fn put(&mut self, revision: i64, key: Bytes, value: Bytes) -> Checked {
+        if !self.is_shared(revision) {
+            return Ok(());
+        }
+
         let other = self.puts.insert(revision, (key, value));
         ensure!(
             other.is_none(),
@@ -100,6 +119,11 @@ impl History {
 
     /// Records that the lease of `key` was granted or renewed, and must last until `until_us`.
     pub fn promise(&mut self, key: &Bytes, until_us: u64) -> Checked {
+        // A side may renew a lease that the other one has ended.
+        if self.last_shared.is_some() {
+            return Ok(());
+        }
+
         let promised_us = self.promised_us.entry(key.clone()).or_default();
         *promised_us = until_us.max(*promised_us);
         self.check_lease(key)
@@ -186,6 +210,12 @@ pub fn self_check() {
         let mut history = History::default();
         history.events(0, 2, 2, event(0, "a"))?;
         history.events(0, 2, 2, event(0, if corrupt { "b" } else { "a" }))
+    });
+    control("migration-events", |corrupt| {
+        let mut history = History::default();
+        history.events(0, 2, 2, event(0, "a"))?;
+        history.split_after(1 + i64::from(corrupt));
+        history.events(0, 2, 2, event(0, "b"))
     });
     control("migration-lease", |corrupt| {
         let mut history = History::default();

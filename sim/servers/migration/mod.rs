@@ -42,6 +42,7 @@ use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::MemDisk;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -84,8 +85,8 @@ struct Scenario {
     newest: Mutex<[monitor::Newest; 3]>,
     deck: Vec<commands::Command>,
     accident: Option<commands::Command>,
-    /// Images of the source's disks.
-    backup: Mutex<Vec<MemDisk>>,
+    /// Images of the source's disks, and a revision that they are sure to have.
+    backup: Mutex<(Vec<MemDisk>, i64)>,
     /// Rises when the source is lost. Clients then use new keys, because writes may be lost too.
     epoch: AtomicU64,
     /// Whether the clients have permanently left the source. Writers may stay, to test the fence.
@@ -97,6 +98,8 @@ struct Scenario {
     is_disarmed: AtomicBool,
     /// For each follower, the password that its operator has set last.
     passwords: [AtomicU64; 3],
+    /// The users whose password an operator has changed in the source.
+    changed_users: Mutex<BTreeSet<String>>,
     is_healed: AtomicBool,
 }
 
@@ -154,6 +157,7 @@ pub async fn run(worlds: Vec<Arc<World>>) -> Checked {
         is_source_restored: AtomicBool::new(false),
         is_disarmed: AtomicBool::new(false),
         passwords: Default::default(),
+        changed_users: Mutex::default(),
         is_healed: AtomicBool::new(false),
     });
     scenario.spawn(scenario.clone().run_monitor(applied));
@@ -248,9 +252,15 @@ impl Scenario {
         !self.is_source_lost() && !self.is_source_restored.load(Relaxed)
     }
 
-    /// Reports a violation, unless an operator has broken the history anyway.
-    fn check(&self, checked: Checked) {
-        if !self.is_source_restored.load(Relaxed) && !self.is_disarmed.load(Relaxed) {
+    /// Returns whether the sides still have one history. Once an operator has restored the source or
+    /// lifted its fence, both may take writes, and a client may get either side's state.
+    fn has_one_history(&self) -> bool {
+        !self.is_source_restored.load(Relaxed) && !self.is_disarmed.load(Relaxed)
+    }
+
+    /// Reports a violation of a check that compares the sides' current states.
+    fn check_agreement(&self, checked: Checked) {
+        if self.has_one_history() {
             self.recorder().check(checked);
         }
     }
@@ -312,7 +322,7 @@ impl Scenario {
         task: impl Future<Output = Checked> + Send + 'static,
     ) -> madsim::task::JoinHandle<()> {
         let scenario = self.clone();
-        tasks::spawn(async move { scenario.check(task.await) })
+        tasks::spawn(async move { scenario.recorder().check(task.await) })
     }
 
     fn spawn_racer(self: &Arc<Scenario>, task: impl Future<Output = Checked> + Send + 'static) {

@@ -31,7 +31,7 @@ impl Observer for Applied {
 #[derive(Clone, Debug, Default)]
 pub struct Newest {
     applied: LogIndex,
-    revision: i64,
+    pub revision: i64,
     pub migration: Option<Arc<Migration>>,
     /// The IDs of the CORRUPT alarms.
     pub fences: Vec<u64>,
@@ -82,11 +82,11 @@ impl Scenario {
                     && before.as_ref().map(discriminant) != Some(discriminant(&stage))
                 {
                     self.recorder().note(|| format!("side {side} is in stage {stage:?}"));
-                    self.check(self.check_change(side, &stage));
+                    self.recorder().check(self.check_change(side, &stage));
                     self.race_with_change();
                 }
             }
-            self.check(self.check_fences(&fences));
+            self.check_agreement(self.check_fences(&fences));
             // This holds even if an operator disarms the fences.
             let has_switched = |side: &usize| {
                 matches!(self.stage(*side), Some(Stage::Primary { is_fenced: true, .. }))
@@ -112,7 +112,10 @@ impl Scenario {
 
     fn check_change(&self, side: usize, stage: &Stage) -> Checked {
         match *stage {
-            Stage::Diverged { .. } => check_diverged(true, false, stage.reason()),
+            Stage::Diverged { .. } => {
+                check_diverged(true, self.is_source_restored.load(Relaxed), stage.reason())
+            }
+            Stage::Primary { is_fenced: true, .. } if !self.has_one_history() => Ok(()),
             Stage::Primary { is_fenced: true, last_revision, .. } => {
                 let newest = lock(&self.newest);
                 check_takeover("revision", newest[SOURCE].revision, last_revision)?;

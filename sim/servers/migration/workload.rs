@@ -158,7 +158,8 @@ impl Scenario {
             },
         };
         if let Answer::Range { revision, .. } = answer
-            && self.is_source_intact()
+            && self.has_one_history()
+            && !self.is_source_lost()
         {
             ensure!(
                 revision >= seen,
@@ -221,7 +222,9 @@ impl Scenario {
             let Ok(held) = client.attempt(locks.lock(request)).await else { continue };
             let (key, range) = (held.into_inner().key, KeyRange::new("lock/", "lock0"));
             let read = Call::Range(RangeRequest { range, ..RangeRequest::default() });
-            if let Ok(Response::Range(found)) = self.send(self.reading_side(), read).await {
+            if let Ok(Response::Range(found)) = self.send(self.reading_side(), read).await
+                && self.has_one_history()
+            {
                 let oldest = found.kvs.iter().min_by_key(|it| it.create_revision).map(|it| &it.key);
                 ensure!(
                     oldest == Some(&key) || found.kvs.iter().all(|it| it.key != key),

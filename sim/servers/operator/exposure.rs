@@ -3,6 +3,7 @@
 use super::client;
 use super::files::{Kind, REPLICA_LAG_US_MAX, SavedFile};
 use super::model::Window;
+use super::reach::{self, Disturbed};
 use crate::isolation::lock;
 use crate::plan::SECOND;
 use crate::servers::machine_faults::POLL_US;
@@ -19,6 +20,7 @@ pub struct Exposure {
     since_us: Mutex<Option<u64>>,
     has_second_operator: AtomicBool,
     pub saved: Mutex<Vec<SavedFile>>,
+    pub disturbed: Disturbed,
 }
 
 impl Exposure {
@@ -28,6 +30,7 @@ impl Exposure {
             since_us: Mutex::default(),
             has_second_operator: false.into(),
             saved: Mutex::default(),
+            disturbed: Disturbed::default(),
         })
     }
 
@@ -81,13 +84,17 @@ impl Exposure {
             }
             // The model has one writer for each keyspace.
             Act::Burst { .. } | Act::Operate { .. } => {}
-            _ => nemesis::carry_out(&self.client.world, act, number),
+            _ => {
+                self.disturbed.record(&self.client.world, act);
+                nemesis::carry_out(&self.client.world, act, number);
+            }
         }
     }
 
     async fn save_snapshot(self: Arc<Self>, host: usize, since_us: u64) {
         let (recorder, from_us) = (&self.client.world.recorder, self.oldest_state_us());
         recorder.fired(Fault::OperatorStep);
+        let homes = reach::homes(&self.client.world);
         let file = self.client.attempt(client::snapshot(self.client.channel(host))).await;
         // A later step may have replaced the cluster.
         if let Ok(file) = file
@@ -96,7 +103,8 @@ impl Exposure {
             recorder.mattered(Fault::OperatorStep);
             let window = Window { from_us, to_us: recorder.now_us() };
             let contents = vec![("/backup/snapshot.db".into(), file)];
-            lock(&self.saved).push(SavedFile { kind: Kind::Snapshot, window, contents });
+            let may_lack = self.disturbed.out_of_reach(&self.client.world, host, homes);
+            lock(&self.saved).push(SavedFile { kind: Kind::Snapshot, window, contents, may_lack });
         }
     }
 }

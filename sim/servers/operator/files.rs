@@ -1,6 +1,7 @@
 //! Steps that save backup files: snapshots, and copies of a member's files.
 
 use super::model::Window;
+use super::reach::{self, Homes};
 use super::refusals::is_usable;
 use super::{Operator, client};
 use crate::plan::{MS, SECOND};
@@ -22,7 +23,6 @@ const COPY_CHUNK_BYTES: usize = 32 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Snapshot,
-    SnapshotWithMemberDown,
     /// A copy of `member/snap/db` from a running member.
     StoreCopy,
     /// A copy of the store and the WAL from a member that lost power.
@@ -38,18 +38,37 @@ pub struct SavedFile {
     pub window: Window,
     /// The path and content of each file. The first file is the one passed to the restore.
     pub contents: Vec<(PathBuf, Vec<u8>)>,
+    /// For a snapshot, the keyspaces whose replicas were all out of reach.
+    pub may_lack: Vec<String>,
+}
+
+impl SavedFile {
+    pub fn is_complete_snapshot(&self) -> bool {
+        self.kind == Kind::Snapshot && self.may_lack.is_empty()
+    }
 }
 
 impl Operator {
     fn keep(&mut self, kind: Kind, from_us: u64, contents: Vec<(PathBuf, Vec<u8>)>) {
         let window = Window { from_us, to_us: self.now_us() };
-        self.files.push(SavedFile { kind, window, contents });
+        self.files.push(SavedFile { kind, window, contents, may_lack: Vec::new() });
+    }
+
+    /// Keeps a snapshot that `server` has just saved. `homes` are those from when it began.
+    fn keep_snapshot(&mut self, from_us: u64, homes: Vec<Homes>, (file, server): (Vec<u8>, usize)) {
+        self.files.push(SavedFile {
+            kind: Kind::Snapshot,
+            window: Window { from_us, to_us: self.now_us() },
+            contents: vec![("/backup/snapshot.db".into(), file)],
+            may_lack: self.exposure.disturbed.out_of_reach(&self.world, server, homes),
+        });
     }
 
     pub(super) async fn save_snapshot(&mut self) {
         let from_us = self.exposure.oldest_state_us();
-        let (file, _) = self.client.retry_anywhere("snapshot", client::snapshot).await;
-        self.keep(Kind::Snapshot, from_us, vec![("/backup/snapshot.db".into(), file)]);
+        let homes = reach::homes(&self.world);
+        let saved = self.client.retry_anywhere("snapshot", client::snapshot).await;
+        self.keep_snapshot(from_us, homes, saved);
     }
 
     pub(super) async fn save_snapshot_with_member_down(&mut self) -> Checked {
@@ -65,14 +84,12 @@ impl Operator {
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();
         self.world.kill(down, false);
+        self.exposure.disturbed.add(down);
         self.expose_starts();
         self.pause(0, 3 * SECOND).await;
-        let (file, _) = self.client.retry("snapshot", &others, client::snapshot).await;
-        self.keep(
-            Kind::SnapshotWithMemberDown,
-            from_us,
-            vec![("/backup/snapshot.db".into(), file)],
-        );
+        let homes = reach::homes(&self.world);
+        let saved = self.client.retry("snapshot", &others, client::snapshot).await;
+        self.keep_snapshot(from_us, homes, saved);
         self.start(down).await?;
         self.recover("a snapshot with a member down").await
     }

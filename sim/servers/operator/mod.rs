@@ -9,7 +9,7 @@
 //! `model` records what was written when, and `client` sends the requests. The steps are in
 //! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `takeover`, `upgrade`,
 //! `wal_replays`, `wrong_starts` and `wrong_restores`. `refusals` checks the steps that fail, and
-//! `exposure` lets faults interrupt them.
+//! `exposure` lets faults interrupt them, and `reach` tracks what those hide from a snapshot.
 
 mod client;
 mod continuous;
@@ -19,6 +19,7 @@ mod files;
 mod keyspaces;
 mod members;
 mod model;
+mod reach;
 mod refusals;
 mod restore;
 mod survivor;
@@ -239,20 +240,12 @@ impl Operator {
         }
         let (exposure, lead_us) = (self.exposure.clone(), self.client.draw(SECOND));
         self.backup.end_coverage();
-        let earlier_files = self.files.len();
         exposure.begin(lead_us, true);
         self.world.pause_us(lead_us).await;
         Box::pin(self.step(step)).await?;
         self.backup.cancel_coverage();
         exposure.end().await;
         self.files.append(&mut lock(&exposure.saved));
-        // The faults may have cut off all replicas of a keyspace that only some members have.
-        if self.with_history(|it| it.keyspaces.iter().any(|it| it.replicas > 0)) {
-            let saved = self.files.iter_mut().skip(earlier_files);
-            for file in saved.filter(|file| file.kind == files::Kind::Snapshot) {
-                file.kind = files::Kind::SnapshotWithMemberDown;
-            }
-        }
         self.recover("faults").await
     }
 
@@ -319,6 +312,7 @@ impl Operator {
             check_state(&format!("member {host} after {step}"), running, window, &observed, &[])?;
             self.check_member_count(step, host, self.world.plan.members)?;
         }
+        self.exposure.disturbed.clear();
         Ok(())
     }
 }

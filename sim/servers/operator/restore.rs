@@ -114,7 +114,14 @@ impl Operator {
                 "{what} succeeded, but lacks {missing:?}"
             );
         }
-        if file.kind != Kind::Snapshot && matches!(outcome, Err(RestoreError::Incomplete { .. })) {
+        if let Err(RestoreError::Incomplete { missing }) = &outcome {
+            let is_excused = missing.iter().all(|it| file.may_lack.contains(&it.name));
+            ensure!(
+                is_excused || file.kind != Kind::Snapshot,
+                "operator-state",
+                "{what} lacks {missing:?}, but only {:?} were out of reach",
+                file.may_lack
+            );
             is_unchanged(&what, &before, disk)?;
             outcome = restore(true);
         }
@@ -315,7 +322,7 @@ impl Operator {
         let wal_dir = self.chance(3).then_some(WAL_DIR);
         let (disk, config) = (self.disk(host), self.restore_config(host, wal_dir));
         let restored = match source {
-            Source::File(file) if file.kind == Kind::Snapshot && self.chance(2) => {
+            Source::File(file) if file.is_complete_snapshot() && self.chance(2) => {
                 self.world.recorder.fired(Fault::Takeover);
                 self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);

@@ -116,7 +116,8 @@ impl Operator {
         file: Vec<u8>,
     ) -> Checked {
         let contents = vec![("/backup/keyspace.db".into(), file)];
-        let (file, disk) = (SavedFile { kind: Kind::Snapshot, window, contents }, MemDisk::new(1));
+        let file = SavedFile { kind: Kind::Snapshot, window, contents, may_lack: Vec::new() };
+        let disk = MemDisk::new(1);
         if self.restore_file(&file, &disk, &self.restore_config(0, None))?.is_none() {
             return Ok(());
         }

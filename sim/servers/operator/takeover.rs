@@ -1,6 +1,6 @@
 //! The step that converts an etcd data directory while the power keeps failing.
 
-use super::files::{Kind, STORE, remove_files};
+use super::files::{STORE, remove_files};
 use super::refusals::is_usable;
 use super::restore::observe_store;
 use super::wrong_restores::check_same;
@@ -16,7 +16,7 @@ impl Operator {
     /// Cuts the power during one takeover after another, each time later, until the member serves.
     /// The operator may restore again in between, and each of etcd's databases must be kept.
     pub(super) async fn interrupt_takeovers(&mut self) -> Checked {
-        let file = self.files.iter().find(|it| it.kind == Kind::Snapshot);
+        let file = self.files.iter().find(|it| it.is_complete_snapshot());
         let Some(file) = file.filter(|_| self.chance(2)) else { return Ok(()) };
         self.world.hosts().for_each(|host| self.world.kill(host, false));
         self.wipe(0);

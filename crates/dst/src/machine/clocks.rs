@@ -7,7 +7,7 @@ use crate::world::World;
 use crate::{ensure, rule};
 use quorate_engine::GroupId;
 use quorate_engine::core::action::Action;
-use quorate_engine::managed::Request;
+use quorate_engine::managed::{Request, Stamp};
 use std::collections::BTreeMap;
 
 /// The true time at which a run begins, in milliseconds since the Unix epoch. It is far from the real
@@ -24,7 +24,13 @@ pub struct Clocks {
     /// The only member whose clock is ever far off by itself.
     wrong: Option<usize>,
     pub had_one_voter: bool,
+    /// Whether all clocks, or only that of `wrong`, have been far off since they were last set.
     have_all_jumped: bool,
+    has_one_jumped: bool,
+    /// The highest epoch of any committed command. Each reset of the time begins a new epoch.
+    newest_epoch: u64,
+    /// The last epoch in which most clocks were wrong before they were set.
+    spoiled_epoch: Option<u64>,
 }
 
 impl Clocks {
@@ -32,8 +38,22 @@ impl Clocks {
         Clocks { had_one_voter: plan.members == 1, ..Clocks::default() }
     }
 
+    fn is_majority_wrong(&self) -> bool {
+        self.have_all_jumped || self.had_one_voter && self.has_one_jumped
+    }
+
     fn was_majority_wrong(&self) -> bool {
-        self.have_all_jumped || self.had_one_voter && self.wrong.is_some()
+        self.is_majority_wrong() || self.spoiled_epoch.is_some()
+    }
+
+    /// Sets all clocks to the true time. No later epoch may then be ahead.
+    fn set_all(&mut self) {
+        if self.is_majority_wrong() {
+            self.spoiled_epoch = Some(self.newest_epoch);
+        }
+        self.skews_ms.clear();
+        self.have_all_jumped = false;
+        self.has_one_jumped = false;
     }
 }
 
@@ -62,19 +82,22 @@ impl World<User<'_>> {
         match what {
             0..3 => self.skew(m, (draw % (2 * SKEW_MS)) as i64 - SKEW_MS as i64),
             3 | 4 if !clocks.had_one_voter && *clocks.wrong.get_or_insert(m) == m => {
+                clocks.has_one_jumped = true;
                 self.skew(m, if what == 3 { YEAR_MS } else { -YEAR_MS })
             }
             5 if self.app.spec.has_time_jumps && draw.is_multiple_of(4) => {
                 clocks.have_all_jumped = true;
                 self.up().into_iter().for_each(|m| self.skew(m, YEAR_MS));
             }
-            6 | 7 if clocks.have_all_jumped => self.reset_time(m),
+            6 | 7 if self.app.spec.has_time_jumps && clocks.was_majority_wrong() => {
+                self.reset_time(m)
+            }
             _ => {}
         }
     }
 
     fn reset_time(&mut self, m: usize) {
-        self.app.clocks.skews_ms.clear();
+        self.app.clocks.set_all();
         self.up().into_iter().for_each(|m| self.set_clock(m));
         self.note(|| format!("all wall clocks are set, and {m} is asked to reset the time"));
         let token = self.app.operator.token();
@@ -88,12 +111,18 @@ impl World<User<'_>> {
         self.wall_ms() + SKEW_MS + drift_ms + self.now_us / SECOND + 100
     }
 
-    pub(super) fn check_time(&self, group: GroupId, time_ms: u64) -> Checked {
+    pub(super) fn check_time(&mut self, group: GroupId, stamp: Stamp) -> Checked {
+        let Stamp { epoch, time_ms, .. } = stamp;
         let limit_ms = self.latest_time_ms();
+        let clocks = &mut self.app.clocks;
+        clocks.newest_epoch = clocks.newest_epoch.max(epoch);
+
+        let is_excused = clocks.is_majority_wrong() || Some(epoch) <= clocks.spoiled_epoch;
         ensure!(
-            time_ms <= limit_ms || self.app.clocks.was_majority_wrong(),
+            time_ms <= limit_ms || is_excused,
             "time-runs-ahead",
-            "group {group} is at time {time_ms}, but at most one member's clock is beyond {limit_ms}"
+            "group {group} is at time {time_ms} in epoch {epoch}, but at most one member's clock \
+             has been beyond {limit_ms} in that epoch"
         );
         Ok(())
     }

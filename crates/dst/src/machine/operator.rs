@@ -300,9 +300,7 @@ impl World<User<'_>> {
         let trimmed = live.status(group).zip(installed).filter(|(raft, at)| raft.start > *at);
         let Some(index) = trimmed.map(|(raft, _)| raft.start) else { return Ok(()) };
         let Operator { committed_us, has_seen_damage, .. } = &self.app.operator;
-        let may_lack_space =
-            [Fault::NoSpace, Fault::SharedBlocks, Fault::DiskQuota].map(|it| self.plan.on(it));
-        if *has_seen_damage || self.slots[m].damaged.is_some() || may_lack_space.contains(&true) {
+        if *has_seen_damage || self.slots[m].damaged.is_some() || self.chaos.has_filled_disk {
             return Ok(());
         }
         let Some(at_us) = committed_us.get(&(group, index)) else { return Ok(()) };

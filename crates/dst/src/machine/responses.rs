@@ -47,7 +47,7 @@ impl World<User<'_>> {
         ends_entry: bool,
     ) -> Checked {
         let (time, index) = (self.app.next_time(), entry.index);
-        self.check_time(group, command.stamp.time_ms)?;
+        self.check_time(group, command.stamp)?;
         let is_call = command.operation.command().is_some();
         let reference = self.app.references.get_mut(&group).expect("every group has a reference");
         let (before, after) = reference.commit(
