@@ -66,6 +66,9 @@ const ROUND_TRIP_US: (u64, u64) = (200, 30 * MS);
 const SUFFIXES_MAX: usize = 16;
 /// One new plan in this many gets the next epilogue.
 const EPILOGUE_INTERVAL: u64 = 6;
+/// An epilogue reaches many rare probes, so its plan is repeated often. One repetition in this many
+/// keeps the epilogue.
+const EPILOGUE_REPEATED_ONE_IN: u64 = 4;
 const CORPUS_SEEDS_MAX: usize = 1_000;
 /// Starting a member takes about as long as this many events.
 const EVENTS_PER_START: u64 = 300;
@@ -128,6 +131,10 @@ pub struct Search {
 /// an older one can keep many cores busy.
 fn horizon(n: u64) -> u64 {
     n.saturating_sub((n / 8).clamp(4, 512))
+}
+
+fn is_epilogue((name, _): &(String, u64)) -> bool {
+    EPILOGUES.iter().any(|epilogue| name.strip_prefix(WITH) == Some(epilogue.name()))
 }
 
 impl Search {
@@ -256,6 +263,9 @@ impl Search {
             }
             None => {
                 seed.reseeded.retain(|it| it.0 != AGAIN && Branch::parse(it).is_none());
+                if !self.rng.chance(1, EPILOGUE_REPEATED_ONE_IN) {
+                    seed.reseeded.retain(|suffix| !is_epilogue(suffix));
+                }
                 self.add_fault(&mut seed);
                 seed.reseeded.push((AGAIN.to_owned(), self.rng.between(1, 99_999)));
             }
