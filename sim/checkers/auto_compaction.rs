@@ -2,56 +2,84 @@
 //! run's random retention settings.
 
 use super::invariants::control::control;
-use crate::plan::{MS, Plan};
+use crate::plan::{MS, Plan, pick};
 use quorate::kv::compactor::Retention;
 use quorate::kv::types::keyspace::Limit;
 use quorate::kv::types::{GroupId, Phase};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::config::CoreConfig;
+use quorate_raft::buggify;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 
-/// Returns the run's retention period for automatic compaction, in milliseconds. The period is
-/// short enough for several compactions per run. Returns `None` in two thirds of the runs, which
-/// have automatic compaction off.
-pub fn retention_ms(plan: &Plan) -> Option<u64> {
-    let mut draw = plan.stream("auto-compaction");
-    (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
+/// Returns whether the members have a retention by default. In two thirds of the runs they do not.
+pub fn is_on(plan: &Plan) -> bool {
+    plan.stream("auto-compaction").chance(1, 3)
 }
 
-/// Returns the retention period of one process, which is at most the run's.
-pub fn retention_ms_of(plan: &Plan, process: u64) -> Option<u64> {
-    let divisor = plan.setting_of(process, "retention").map_or(1, |mut rng| rng.between(1, 3));
-    retention_ms(plan).map(|ms| ms / divisor)
+/// Returns the run's default retention. It is short enough for several compactions per run.
+pub fn retention(plan: &Plan) -> Option<Retention> {
+    is_on(plan).then(|| draw_retention(plan, &mut plan.stream("auto-compaction-retention")))
 }
 
-fn draw_retention_ms(plan: &Plan, draw: &mut Prng) -> u64 {
-    draw.between(10, 60) * plan.tick_us / MS
+/// Returns the default retention of one member's process.
+pub fn retention_of(plan: &Plan, core: &CoreConfig) -> Option<Retention> {
+    let usual = retention(plan)?;
+    if let Some(mut rng) = plan.member_setting(core.node, "retention") {
+        return rng.chance(3, 4).then(|| draw_retention(plan, &mut rng));
+    }
+
+    let divisor = plan.setting_of(core.origin, "retention").map_or(1, |mut rng| rng.between(1, 3));
+    match usual {
+        Retention::Time { ms } => Some(Retention::Time { ms: ms / divisor }),
+        Retention::Revisions(_) => Some(usual),
+    }
+}
+
+fn draw_retention(plan: &Plan, draw: &mut Prng) -> Retention {
+    if draw.chance(1, 3) {
+        Retention::Revisions(pick(draw, &[1, 5, 100]))
+    } else {
+        Retention::Time { ms: draw.between(10, 60) * plan.tick_us / MS }
+    }
 }
 
 /// Draws how much history one keyspace keeps, and returns it as keyspace limits. The keyspace gets
-/// a retention period of its own, keeps everything, or uses the members' default retention.
+/// a retention of its own, keeps everything, or uses the members' default retention.
 pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
-    let (ms, revisions) = match draw.below(4) {
-        0 => (0, u64::MAX),
-        1 => (0, 0),
-        _ => (draw_retention_ms(plan, draw), 0),
+    let (ms, revisions) = match (draw.below(4), draw_retention(plan, draw)) {
+        (0, _) => (0, u64::MAX),
+        (1, _) => (0, 0),
+        (_, Retention::Time { ms }) => (ms, 0),
+        (_, Retention::Revisions(count)) => (0, count as u64),
     };
     vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
 }
 
-/// Returns how many milliseconds of history `group` keeps, given the limits in the root group's
-/// state `root`. `default_ms` is the member's own retention. `None` means forever.
-pub fn kept_ms(default_ms: Option<u64>, root: &ClusterState, group: GroupId) -> Option<u64> {
-    let Some(listed) = root.catalogue.groups.get(&group) else { return default_ms };
-    let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
-    let is_shortened = is_served && limits.of(Limit::HistoryRevisions).is_none();
-    limits.of(Limit::HistoryMs).or(default_ms).filter(|_| is_shortened)
+/// Returns how much history `group` keeps, given the limits in the root group's state `root`.
+/// `default` is the member's own retention. `None` means all of it.
+pub fn kept(default: Option<Retention>, root: &ClusterState, group: GroupId) -> Option<Retention> {
+    let Some(listed) = root.catalogue.groups.get(&group) else { return default };
+    if listed.keyspace.phase != Phase::Serving {
+        return None;
+    }
+
+    let limits = &listed.keyspace.limits;
+    match (limits.of(Limit::HistoryMs), limits.of(Limit::HistoryRevisions)) {
+        (Some(ms), _) => Some(Retention::Time { ms }),
+        (None, Some(count)) => count.try_into().ok().map(Retention::Revisions),
+        (None, None) => default,
+    }
 }
 
-pub fn retention(plan: &Plan, process: u64) -> Option<Retention> {
-    retention_ms_of(plan, process).map(|ms| Retention::Time { ms })
+/// Returns the interval between two compactions, or `None` if a run is too short to wait for one.
+pub fn interval_ms(retention: Retention) -> Option<u64> {
+    match retention {
+        Retention::Time { ms } => Some(ms),
+        Retention::Revisions(_) => buggify::limit("count-compaction", None, Some(1_000)),
+    }
 }
 
 /// The simulated time at which each revision of each group was committed.
@@ -88,15 +116,32 @@ impl RevisionTimes {
         Ok(())
     }
 
+    /// Checks that an automatic compaction at `revision` keeps the newest `count` revisions.
+    pub fn keeps_count(&self, count: i64, group: GroupId, revision: i64) -> Checked {
+        let newest = self.at(group, u64::MAX);
+        ensure!(
+            revision <= newest - count,
+            "history-kept",
+            "group {group} compacts at revision {revision} of {newest}, but must keep {count}"
+        );
+        Ok(())
+    }
+
     /// Checks that the group's compact revision, `compacted`, has reached the revision that was
-    /// current at `then_us`. `then_us` must be more than one retention period ago, and the cluster
-    /// must have been healthy since.
-    pub fn check_compacted(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
-        let then = self.at(group, then_us);
+    /// current at `then_us`, less `count`. `then_us` must be more than one interval ago, and the
+    /// cluster must have been healthy since.
+    pub fn check_compacted(
+        &self,
+        then_us: u64,
+        count: i64,
+        group: GroupId,
+        compacted: i64,
+    ) -> Checked {
+        let then = self.at(group, then_us) - count;
         ensure!(
             compacted >= then || then <= 1,
             "history-shortened",
-            "group {group}: revision {then} is older than the retention period, but the compact \
+            "group {group}: revision {then} is beyond the retention, but the compact \
              revision is only {compacted}"
         );
         Ok(())
@@ -116,7 +161,10 @@ pub fn self_check() {
     control("history-kept", |corrupt| {
         revision_times.compacts(if corrupt { 19 } else { 20 }, 20, group, 1)
     });
+    control("history-kept", |corrupt| {
+        revision_times.keeps_count(2, group, if corrupt { 3 } else { 2 })
+    });
     control("history-shortened", |corrupt| {
-        revision_times.check_compacted(25, group, if corrupt { 2 } else { 3 })
+        revision_times.check_compacted(25, 0, group, if corrupt { 2 } else { 3 })
     });
 }

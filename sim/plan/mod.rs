@@ -2,11 +2,13 @@
 //! is disabled in about half of the seeds.
 
 pub mod auth;
+pub mod large;
 mod self_test;
 pub mod watch;
 
 use auth::AuthPlan;
 use bytes::Bytes;
+use large::Large;
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::command::RangeRequest;
 use quorate_dst::faults::Fault;
@@ -77,6 +79,9 @@ quorate_dst::plan! {
         pub ops: BTreeMap<OpKind, u64>,
         pub watch: WatchPlan,
         pub auth: AuthPlan,
+        pub large: Large,
+        /// Whether some renewals also name the keyspace's other leases.
+        pub has_long_renewals: bool,
         ..cluster: quorate_dst::plan::Plan
     }
 }
@@ -99,6 +104,14 @@ impl Plan {
     /// that most requests use, or the many cold keys.
     pub fn key(&self, hot: bool, number: u64) -> Bytes {
         key(self.key_stem_bytes, hot, number)
+    }
+
+    /// Returns a one-line summary for a failure report.
+    pub fn summary(&self) -> String {
+        match self.large {
+            Large::Nothing => self.cluster.summary(),
+            large => format!("{} large {large:?}", self.cluster.summary()),
+        }
     }
 
     pub fn new(seed: u64) -> Plan {
@@ -146,7 +159,17 @@ impl Plan {
         }
         let key_stem_bytes = pick(&mut seed.stream("plan-keys"), &[0, 0, 0, 0, 0, 60, 300, 900]);
         let (watch, auth, swarm) = (WatchPlan::new(seed), AuthPlan::new(seed), Swarm::new(seed));
-        let mut plan = Plan { cluster, hot_keys, cold_keys, key_stem_bytes, ops, watch, auth };
+        let mut plan = Plan {
+            cluster,
+            hot_keys,
+            cold_keys,
+            key_stem_bytes,
+            ops,
+            watch,
+            auth,
+            large: Large::Nothing,
+            has_long_renewals: seed.stream("plan-renewals").chance(1, 3),
+        };
         if swarm.scenario == Scenario::Timers {
             plan.ops.extend(
                 [OpKind::LeaseKeepAlive, OpKind::LeaseTtl, OpKind::LeasePut].map(|it| (it, 3)),
@@ -175,13 +198,14 @@ impl Plan {
         plan
     }
 
+    /// Returns the plan for a run of the `members` tier.
     pub fn of_job(job: &Job) -> Result<Plan, String> {
-        job.tape.as_deref().map_or_else(|| Ok(Plan::of(&job.seed)), Plan::of_tape)
+        job.tape.as_deref().map_or_else(|| Ok(Plan::of(&job.seed).with_large()), Plan::of_tape)
     }
 
     /// Builds the plan stored in a tape. Fields that the tape lacks are drawn from the seed.
     pub fn of_tape(tape: &Tape) -> Result<Plan, String> {
-        let plan = Plan::of(&tape.seed()?).with_fields_of(tape)?;
+        let plan = Plan::of(&tape.seed()?).with_large().with_fields_of(tape)?;
         plan.validate(tape).map(|()| plan)
     }
 }

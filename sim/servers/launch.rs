@@ -213,6 +213,8 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
             }
         });
         if role.is_member() {
+            let disk = world.with(host, |machine| machine.disk.clone());
+            world.recorder.check(super::clean_stop::check_started(host, &disk));
             early_clients::connect(&world, host);
         }
     }

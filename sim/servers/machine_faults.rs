@@ -148,6 +148,7 @@ async fn stop(world: &Arc<World>, target: Target) {
         return;
     }
     world.recorder.mattered(Fault::Stop);
+    world.recorder.check(world.with(host, |it| super::clean_stop::check_stopped(host, &it.disk)));
     down_then_up(world, host, target.for_us).await;
 }
 

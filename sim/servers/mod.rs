@@ -17,6 +17,7 @@
 mod application;
 mod auth;
 mod checker;
+mod clean_stop;
 mod clients;
 mod clock;
 mod copies;
@@ -109,6 +110,7 @@ pub fn self_check() {
     copies::self_check();
     migration::self_check();
     timeouts::self_check();
+    clean_stop::self_check();
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.

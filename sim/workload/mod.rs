@@ -9,6 +9,7 @@
 
 mod auth_clients;
 mod bursts;
+pub mod large_objects;
 mod lease_holders;
 mod programs;
 mod requests;

@@ -304,9 +304,7 @@ pub(crate) impl World {
                 if call.is_multiple_of(2)
                     && self.live(m).member.core.root().version >= ClusterVersion::V4 =>
             {
-                // No lease has the default ID.
-                let leases = [Default::default(), *lease, *lease].into();
-                self.act(m, Action::Extension(KvAction::Renew { group, token, leases }))
+                self.renew_in_batch(m, call, group, *lease)
             }
             Call::KeepAlive(lease) => self.act(
                 m,

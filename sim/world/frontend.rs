@@ -14,7 +14,7 @@ use quorate::kv::mvcc::watch::Pass;
 use quorate::kv::types::auth::TokenChange;
 use quorate::kv::types::command::{AlarmKind, RangeRequest};
 use quorate::kv::types::reply::RangeReply;
-use quorate::kv::types::{ApiError, GroupId, KeyRange, LogIndex, NodeId, StorageError};
+use quorate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, LogIndex, NodeId, StorageError};
 use quorate::member::WatchRegistry;
 use quorate::member::tokens::Tokens;
 use std::collections::BTreeMap;
@@ -31,20 +31,27 @@ pub struct Frontend {
     pub monotonic_reads: MonotonicReads,
     /// Calls that wait for a read barrier.
     pub reads: BTreeMap<CallId, Held>,
+    /// The leases of each batch of renewals that waits for the core.
+    pub renewals: BTreeMap<CallId, Vec<LeaseId>>,
     /// Reads in progress.
     pub readings: BTreeMap<CallId, Reading>,
 }
 
 impl Frontend {
     pub fn new(plan: &Plan, live: &Live) -> Frontend {
+        let node = live.member.core.config().node;
+        let progress_ms = plan.watch.progress_ms * plan.member_value(node, "progress", 1, &[1, 4]);
+        let usual_ttl_ms = plan.auth.token_ttl_ms;
+
         let mut frontend = Frontend {
             watch_hubs: BTreeMap::new(),
             passes: BTreeMap::new(),
-            watch: plan.watch.clone(),
+            watch: WatchPlan { progress_ms, ..plan.watch.clone() },
             tokens: BTreeMap::new(),
-            token_ttl_ms: plan.auth.token_ttl_ms,
+            token_ttl_ms: plan.member_value(node, "token-ttl", usual_ttl_ms, &[2_000, 300_000]),
             monotonic_reads: MonotonicReads::default(),
             reads: BTreeMap::new(),
+            renewals: BTreeMap::new(),
             readings: BTreeMap::new(),
         };
         for group in live.applier().groups() {

@@ -6,10 +6,12 @@ mod diverged_replicas;
 mod entry_setbacks;
 mod expansion;
 mod frontend;
+mod large_objects;
 pub mod leases;
 mod quota;
 mod range_damage;
 mod reads;
+mod renewals;
 mod repair_setbacks;
 mod restored_cluster;
 mod restored_start;
@@ -25,9 +27,11 @@ pub mod methods {
     pub(crate) use crate::world::entry_setbacks::EntrySetbacksExt as _;
     pub(crate) use crate::world::expansion::ExpansionExt as _;
     pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
+    pub(crate) use crate::world::large_objects::LargeObjectsExt as _;
     pub(crate) use crate::world::quota::QuotaExt as _;
     pub(crate) use crate::world::range_damage::RangeDamageExt as _;
     pub(crate) use crate::world::reads::ReadsExt as _;
+    pub(crate) use crate::world::renewals::RenewalsExt as _;
     pub(crate) use crate::world::repair_setbacks::RepairSetbacksExt as _;
     pub(crate) use crate::world::restored_cluster::RestoredClusterExt as _;
     pub(crate) use crate::world::restored_start::RestoredStartExt as _;
@@ -45,6 +49,7 @@ use crate::checkers::watch::WatchCounts;
 use crate::describe;
 use crate::plan::auth::Credential;
 use crate::plan::{Plan, everything};
+use crate::workload::large_objects::{Step, steps};
 use crate::workload::{Client, ProgramChecker};
 use crate::world::frontend::Frontend;
 use crate::world::leases::LeaseCheckers;
@@ -72,7 +77,7 @@ use quorate_dst::world::{Application, CallKind, Checkers, Ending, Probe, Slot, S
 use quorate_engine::core::action::RequestResult;
 use quorate_engine::io::MemDisk;
 use quorate_raft::types::prng::Prng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -95,6 +100,8 @@ pub struct Etcd {
     promises: ProgramChecker,
     revision_times: RevisionTimes,
     hash_kvs: HashKvs,
+    /// The steps that are left for the run's large object.
+    object_steps: VecDeque<Step>,
     /// Whether to corrupt the revision in the next write's response, to test that the checkers notice.
     pub corrupts_next_reply: bool,
 }
@@ -106,6 +113,7 @@ pub enum EtcdEvent {
         call: CallId,
     },
     Watching(Watching),
+    ObjectStep,
 }
 
 pub fn new(plan: Plan, job: &Job) -> World {
@@ -129,6 +137,7 @@ pub fn new(plan: Plan, job: &Job) -> World {
         promises: ProgramChecker::new(plan.drift_ppm()),
         revision_times: RevisionTimes::default(),
         hash_kvs: HashKvs::default(),
+        object_steps: steps(&plan).into(),
         corrupts_next_reply: false,
     };
     World::new(etcd, clients, plan.cluster, job)
@@ -316,17 +325,20 @@ impl Application for Etcd {
         world.clients[c].try_again(open.group, &open.call);
         if let Some(frontend) = world.app.frontends.get_mut(&open.member) {
             frontend.reads.remove(&id);
+            frontend.renewals.remove(&id);
             frontend.readings.remove(&id);
         }
     }
 
     fn configure(&self, _: usize, config: &mut BootConfig) {
         // A third of the seeds checkpoint the leases' remaining TTLs frequently.
-        let draw = Prng::stream(self.plan.seed, "lease-checkpoints").next_u64();
-        config.extension.lease_checkpoint_ms =
-            draw.is_multiple_of(3).then_some(10 * config.core.tick_ms);
-        config.extension.auto_compaction =
-            auto_compaction::retention(&self.plan, config.core.origin);
+        let (plan, node) = (&self.plan, config.core.node);
+        let draw = Prng::stream(plan.seed, "lease-checkpoints").next_u64();
+        let usual = draw.is_multiple_of(3).then_some(10);
+        let ticks = plan.member_value(node, "lease-checkpoints", usual, &[None, Some(4), Some(10)]);
+        config.extension.lease_checkpoint_ms = ticks.map(|ticks| ticks * config.core.tick_ms);
+
+        config.extension.auto_compaction = auto_compaction::retention_of(plan, &config.core);
     }
 
     fn on_start(world: &mut World, m: usize) {
@@ -349,6 +361,10 @@ impl Application for Etcd {
         match event {
             EtcdEvent::ReadOn { m, call } => world.read_on(m, call),
             EtcdEvent::Watching(step) => world.watching(step),
+            EtcdEvent::ObjectStep => {
+                world.take_object_step();
+                Ok(())
+            }
         }
     }
 
@@ -470,7 +486,10 @@ impl Application for Etcd {
         let root = GroupId::ROOT;
         match stage {
             Stage::BeforeStart => world.inherit()?,
-            Stage::Started => world.start_watching(),
+            Stage::Started => {
+                world.start_watching();
+                world.schedule_object_step(2 * world.plan.election_us());
+            }
             Stage::NewCluster => world.app.leases = LeaseCheckers::default(),
             Stage::DisksFull => world.delete_everything(root)?,
             Stage::SpaceFreed => {

@@ -110,8 +110,9 @@ pub(crate) impl World {
 
     /// Returns whether every running member has more than a quarter of its quota free.
     fn has_free_space(&self) -> bool {
-        let quota = self.plan.quota_bytes;
-        self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
+        let live = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        let quotas = live.map(|live| live.member.core.config().quota_bytes);
+        self.held_bytes().zip(quotas).all(|(held, quota)| quota == 0 || held < quota / 4 * 3)
     }
 
     /// Checks that the group's NOSPACE alarms clear by themselves. Alarms of members that are

@@ -154,6 +154,7 @@ pub(crate) impl World {
         result: Result<CoreAnswer, ApiError>,
     ) -> Checked {
         let read = self.app.frontend(m).reads.remove(&call);
+        let renewed = self.app.frontend(m).renewals.remove(&call);
         match (result, read) {
             (Ok(CoreAnswer::Barrier { .. }), Some(Held { group, what, step })) => {
                 return match step {
@@ -176,9 +177,9 @@ pub(crate) impl World {
                 self.answer(call, answer);
             }
             (Ok(CoreAnswer::Extension(KvAnswer::Renewed(ttls))), _) => {
-                let ttl_seconds = ttls[1];
-                assert_eq!(ttls, [0, ttl_seconds, ttl_seconds], "the TTLs of a batch");
-                self.answer(call, Answer::KeptAlive { ttl_seconds });
+                // The client may have abandoned the call.
+                let Some(leases) = renewed else { return Ok(()) };
+                return self.batch_renewed(call, &leases, &ttls);
             }
             (Ok(CoreAnswer::Extension(KvAnswer::KeptAlive { ttl_seconds })), _) => {
                 self.answer(call, Answer::KeptAlive { ttl_seconds });

@@ -62,7 +62,7 @@ pub(crate) impl World {
         // Restore from a continuous backup (`From::Series`) only if the run has a single group and
         // no automatic compaction. The simulated backup covers only the root group, and records no
         // compactions.
-        let has_series = plan.groups == 1 && auto_compaction::retention_ms(&plan).is_none();
+        let has_series = plan.groups == 1 && !auto_compaction::is_on(&plan);
         let from = match draws.below(3) {
             0 => From::Store,
             1 if has_series => From::Series,
@@ -146,7 +146,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
 
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
-    let retention = auto_compaction::retention(&plan, 0);
+    let retention = auto_compaction::retention(&plan);
     let started = SideCluster::beside(
         &plan,
         Default::default(),

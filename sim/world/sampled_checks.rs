@@ -8,7 +8,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::Model;
 use crate::plan::{MS, SECOND, everything};
 use crate::world::methods::*;
-use quorate::kv::compactor::Progress;
+use quorate::kv::compactor::{Progress, Retention};
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
 use quorate_dst::kit::difference::contrast;
@@ -94,8 +94,7 @@ pub(crate) impl World {
         Ok(())
     }
 
-    /// Checks that an automatic compaction removes no revision that is still within the retention
-    /// period.
+    /// Checks that an automatic compaction removes no revision that is still within the retention.
     fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
         // Check a compaction only when it starts, not when it finishes (which sets `took_ms`). The
@@ -104,15 +103,37 @@ pub(crate) impl World {
         if progress.took_ms.is_some() {
             return Ok(());
         }
-        let roots = self.live(m).roots.clone();
-        let process = self.live(m).member.core.config().origin;
-        let default_ms = auto_compaction::retention_ms_of(&self.app.plan, process);
-        let kept =
-            roots.iter().filter_map(|root| auto_compaction::kept_ms(default_ms, root, group)).min();
-        // Allow 1 ms less than the retention, because the member's clock rounds down to whole
-        // milliseconds.
-        let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
-        self.app.revision_times.compacts(self.now_us, keep_us, group, progress.revision)
+
+        // The keyspace's limits may have changed during the core's iteration.
+        let [before, after] = self.live(m).roots.clone().map(|root| {
+            let default = self.default_retention(m);
+            self.check_kept(m, group, auto_compaction::kept(default, &root, group), progress)
+        });
+        before.or(after)
+    }
+
+    fn default_retention(&self, m: usize) -> Option<Retention> {
+        let live = self.slots[m].live.as_ref()?;
+        auto_compaction::retention_of(&self.app.plan, live.member.core.config())
+    }
+
+    fn check_kept(
+        &self,
+        m: usize,
+        group: GroupId,
+        kept: Option<Retention>,
+        progress: &Progress,
+    ) -> Checked {
+        let times = &self.app.revision_times;
+        let keep_us = match kept {
+            Some(Retention::Revisions(count)) => {
+                return times.keeps_count(count, group, progress.revision);
+            }
+            // Allow 1 ms less, because the member's clock rounds down to whole milliseconds.
+            Some(Retention::Time { ms }) => self.slots[m].clock.true_us((ms - 1) * MS),
+            None => u64::MAX,
+        };
+        times.compacts(self.now_us, keep_us, group, progress.revision)
     }
 
     /// Compares the full content of a replica with the model, reading the store directly.
@@ -198,30 +219,33 @@ pub(crate) impl World {
     /// Checks that a healthy cluster compacts the history that is older than the retention, if one
     /// is set.
     fn check_history_compacted(&mut self) -> Checked {
-        let kept = |group| {
-            Some((
-                group,
-                auto_compaction::kept_ms(
-                    auto_compaction::retention_ms(&self.app.plan),
-                    self.chaos.roster.root(),
-                    group,
-                )?,
-            ))
+        // The leader's retention decides.
+        let retention = |world: &World, group| {
+            let default = world.default_retention(world.leader_of(group)?);
+            auto_compaction::kept(default, world.chaos.roster.root(), group)
         };
-        let kept: Vec<(GroupId, u64)> = self.groups().into_iter().filter_map(kept).collect();
-        let Some(keep_ms) = kept.iter().map(|(_, ms)| *ms).max() else { return Ok(()) };
+        let kept = self.groups().into_iter().filter_map(|it| Some((it, retention(self, it)?)));
+        let kept = Vec::from_iter(kept.filter(|it| auto_compaction::interval_ms(it.1).is_some()));
+        let intervals_ms = kept.iter().filter_map(|it| auto_compaction::interval_ms(it.1));
+        let Some(interval_ms) = intervals_ms.max() else { return Ok(()) };
+
         let then_us = self.now_us;
-        let keep_us = keep_ms * MS;
-        self.run_until(
-            then_us + 3 * keep_us + keep_us / 1_000_000 * self.plan.drift_ppm() + SECOND,
-        )?;
+        let drift_us = interval_ms * MS / 1_000_000 * self.plan.drift_ppm();
+        self.run_until(then_us + 3 * interval_ms * MS + drift_us + SECOND)?;
+
         let left = self.groups();
-        for (group, _) in kept.into_iter().filter(|(group, _)| left.contains(group)) {
+        for (group, kept) in kept {
+            // A CORRUPT alarm stops compaction, and a new leader may have another retention.
             let model = self.app.history.model(group);
-            // No compaction runs while a CORRUPT alarm is raised.
-            if !model.has_alarm(AlarmKind::Corrupt) {
-                self.app.revision_times.check_compacted(then_us, group, model.compacted())?;
+            if !left.contains(&group)
+                || model.has_alarm(AlarmKind::Corrupt)
+                || retention(self, group) != Some(kept)
+            {
+                continue;
             }
+
+            let count = if let Retention::Revisions(count) = kept { count } else { 0 };
+            self.app.revision_times.check_compacted(then_us, count, group, model.compacted())?;
         }
         Ok(())
     }

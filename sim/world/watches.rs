@@ -14,6 +14,7 @@ use crate::checkers::history::RequiredPermission;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
 use crate::describe;
+use crate::plan::large::Large;
 use crate::plan::{MS, Plan};
 use crate::world::methods::*;
 use crate::world::{Etcd, EtcdEvent};
@@ -38,6 +39,8 @@ const REDIAL_US: u64 = 50 * MS;
 /// A lagging watcher catches up in passes that each read a batch of past events. This is the
 /// maximum number of passes in a row, as in production.
 const PASSES_MAX: usize = 64;
+/// More watches than the 256 that one pass catches up.
+const MANY_WATCHES: usize = 300;
 /// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
 /// responses to requests are always queued.
 const BUFFER_SLACK_BYTES: usize = 256 << 10;
@@ -93,8 +96,13 @@ fn watching(step: Watching) -> Event<Etcd> {
 
 impl Watchers {
     pub fn new(plan: &Plan) -> Watchers {
+        let mut watchers = Vec::from_iter((0..plan.watch.watchers).map(|w| Watcher::new(plan, w)));
+        if plan.large == Large::Watchers {
+            watchers.iter_mut().for_each(|watcher| watcher.add_watches(MANY_WATCHES));
+        }
+
         Watchers {
-            watchers: (0..plan.watch.watchers).map(|w| Watcher::new(plan, w)).collect(),
+            watchers,
             streams: BTreeMap::new(),
             next: 1,
             travel: plan.stream("watch-travel"),

@@ -10,6 +10,7 @@ use super::types::auth::{Caller, ROOT};
 use super::types::command::CompactRequest;
 use super::types::{Command, GroupId, Phase};
 use super::{Core, Effect, KvEffect, Request};
+use quorate_raft::buggify;
 use std::collections::VecDeque;
 
 pub use super::retention::{Progress, Retention};
@@ -47,7 +48,7 @@ impl Compactor {
     fn interval_ms(&self) -> u64 {
         match self.retention {
             Retention::Time { ms } => ms.clamp(1, INTERVAL_MS_MAX),
-            Retention::Revisions(_) => COUNT_INTERVAL_MS,
+            Retention::Revisions(_) => buggify::limit("count-compaction", COUNT_INTERVAL_MS, 1_000),
         }
     }
 

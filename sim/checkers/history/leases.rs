@@ -145,7 +145,7 @@ impl Leases {
     }
 
     /// Records the leases that the entry at `index` granted or revoked. It finds them by comparing
-    /// the leases that existed `before` the entry with those now in `model`. If the leader proposed
+    /// the sorted leases from `before` the entry with those now in `model`. If the leader proposed
     /// the entry to revoke expired leases, `expired_us` is the time of that expiry.
     pub fn changed(
         &mut self,
@@ -155,7 +155,7 @@ impl Leases {
         model: &Model,
     ) {
         for (id, ttl_seconds) in model.lease_ttls() {
-            if !before.contains(&id) {
+            if before.binary_search(&id).is_err() {
                 let life = Life { granted: index, revoked: None, ttl_seconds, expired_us: None };
                 let past = self.lives.insert(id, life);
                 self.past.extend(past.map(|life| (id, life)));

@@ -26,7 +26,9 @@ use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::command::{AlarmKind, Proposal};
 use quorate::kv::types::reply::Reply;
-use quorate::kv::types::{AnyCommand, Command, Entry, EntryKind, GroupId, LogIndex, RequestId};
+use quorate::kv::types::{
+    AnyCommand, Command, Entry, EntryKind, GroupId, LeaseId, LogIndex, RequestId,
+};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::codec::command_batch;
@@ -179,11 +181,7 @@ impl History {
         &self.groups[&group].model
     }
     /// Returns the time until which a client may rely on the lease, if any was promised.
-    pub fn lease_promised_until(
-        &self,
-        group: GroupId,
-        id: quorate::kv::types::LeaseId,
-    ) -> Option<u64> {
+    pub fn lease_promised_until(&self, group: GroupId, id: LeaseId) -> Option<u64> {
         self.groups.get(&group)?.leases.trusted_until(id)
     }
     pub fn acked(&self) -> u64 {
@@ -324,6 +322,20 @@ impl History {
             near.push((*index, outcome.clone()));
         }
         Err(near)
+    }
+
+    /// Checks the renewal of another lease, which the member has answered together with `call`.
+    pub fn renewed_with(
+        &mut self,
+        now_us: u64,
+        call: CallId,
+        id: LeaseId,
+        ttl_seconds: i64,
+    ) -> Checked {
+        let Some(open) = self.open.get(&call) else { return Ok(()) };
+        let open = Open { call: Call::KeepAlive(id), ..open.clone() };
+        let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
+        keyspace.answered(now_us, &open, Answer::KeptAlive { ttl_seconds })
     }
 
     /// Completes a call and checks the response that its client received.

@@ -197,7 +197,20 @@ impl Watcher {
         }
     }
 
-    fn create(&mut self, now: i64) -> Option<WatchRequest> {
+    /// Adds `count` watches, which the first stream creates. Most have one key, or every event would
+    /// go to hundreds of them.
+    pub fn add_watches(&mut self, count: usize) {
+        for number in 0..count {
+            let mut watch = self.draw_watch(1);
+            if number % 16 > 0 {
+                let key = key(self.keys.2, false, self.rng.below(self.keys.1));
+                watch.checker.range = KeyRange::single(key);
+            }
+            self.watches.push(Some(watch));
+        }
+    }
+
+    fn draw_watch(&mut self, now: i64) -> Watch {
         let filters = Filters {
             no_put: self.plan.filters && self.rng.chance(1, 4),
             no_delete: self.plan.filters && self.rng.chance(1, 4),
@@ -206,11 +219,15 @@ impl Watcher {
         let prev_kv = self.plan.prev_kv && self.rng.chance(1, 2);
         let (progress_notify, fragment) = (self.rng.chance(1, 2), self.rng.chance(1, 4));
         let start = self.start(now);
+        let checker = WatchChecker::new(range, filters, prev_kv, fragment, start);
+        Watch { checker, progress_notify, start, ..Watch::default() }
+    }
+
+    fn create(&mut self, now: i64) -> Option<WatchRequest> {
+        let watch = self.draw_watch(now);
         let at = self.free()?;
         let requested_id = if self.rng.chance(1, 4) { CLIENT_WATCH_IDS + at as i64 } else { 0 };
-        let checker = WatchChecker::new(range, filters, prev_kv, fragment, start);
-        let watch = Watch { checker, progress_notify, start, requested_id, ..Watch::default() };
-        self.watches[at] = Some(watch);
+        self.watches[at] = Some(Watch { requested_id, ..watch });
         Some(self.create_request(at))
     }
 

@@ -121,5 +121,6 @@ quorate_dst::rules! {
     // Service.
     "stranger-stays": "a connection to the peer port that does not complete a handshake is closed within a time limit",
     "busy-loop" by "a task that spins": "no task of a server runs over and over without waiting",
+    "clean-stop": "the marker of a clean stop and its checkpoint are durable when the member exits, and its removal is when the member runs",
     "stop-hangs" by "a server that does not stop": "a server exits when it is asked to stop",
 }

@@ -91,7 +91,8 @@ impl Etcd {
             let until_us = self.history.lease_promised_until(group, id).unwrap_or(0);
             let promised_us = until_us.saturating_sub(now_us).min(LEASE_HORIZON_MS * MS);
             lease_timers::check_timer(slot.node, group, id, left_us, promised_us)?;
-            if let Some(seconds) = self.history.model(group).checkpointed_ttl(id) {
+            let checkpointed = self.history.model(group).checkpointed_ttl(id);
+            if let Some(seconds) = checkpointed {
                 let next_leaders_us = seconds.saturating_mul(1_000 * MS).saturating_add(MS);
                 lease_timers::check_timer(
                     slot.node,
@@ -101,7 +102,9 @@ impl Etcd {
                     promised_us,
                 )?;
             }
-            if let Some(deadline_ms) = lessor.deadline_ms(id).filter(|_| !has_checkpoints) {
+            // A leader that writes no checkpoints still honours those of its predecessors.
+            let has_full_ttl = !has_checkpoints && checkpointed.is_none();
+            if let Some(deadline_ms) = lessor.deadline_ms(id).filter(|_| has_full_ttl) {
                 self.leases.lease_restarts.check(
                     group,
                     status.term,

@@ -78,7 +78,8 @@ rules! {
     "durable-after-restart": "a group whose Raft log was synced still exists after a restart",
     "durable-hard-state": "a synced term and vote survive a restart",
     "durable-log": "a synced entry survives a restart",
-    "rename-not-durable": "the WAL syncs the rename of a file before it does anything else, so that no data can appear under an old name",
+    "rename-not-durable": "the WAL and the store sync the rename of a file before they rely on it, so that no data can appear under an old name",
+    "not-durable": "what a member reports as synced or checkpointed, or relies on as such, would survive a power failure at that moment",
     "recovered-not-durable": "the state that a member recovers at startup would survive a power failure",
     "boot": "a member starts successfully on its own undamaged data directory",
     "older-checkpoint": "the second-newest checkpoint is intact, and the WAL continues from it without a gap",
@@ -137,6 +138,7 @@ rules! {
     "unwanted-stop": "a member never stops by itself without a valid reason",
     // Service.
     "no-service": "a quorum that is up and connected serves requests",
+    "request-overdue": "a running member answers every request within its request timeout, if only with an error",
     "suspended-served": "a member that knows that a keyspace is suspended serves no requests in that keyspace",
     "not-converged": "in a fault-free phase, every member applies all committed entries",
     // Releases.

@@ -103,7 +103,7 @@ crate::faults! {
     MoveUrl "move-url": "a member's peer URLs are changed",
     RemovedReturns "removed-returns": "a removed member is restarted; its peers must refuse it, and it must stop",
     RollingRestart "rolling-restart": "the members are stopped gracefully and restarted, one at a time",
-    Settings "settings": "the members have different cache sizes, WAL segment sizes, checkpoint and scrub settings, which change at every restart",
+    Settings "settings": "the members have different cache sizes, WAL segment sizes, checkpoint and scrub settings, which change at every restart, and different timeouts, quotas and priorities",
     Upgrade "upgrade": "the cluster starts on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
     UnknownTree "unknown-tree": "a member's store, or a snapshot that it installs, has a tree that only a newer release knows",
     CreateGroup "create-group": "a group is created while clients use the other groups",

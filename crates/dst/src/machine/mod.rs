@@ -9,6 +9,7 @@ mod clocks;
 mod foreign_stores;
 pub mod history;
 mod instance;
+mod many_sessions;
 mod operator;
 pub mod plan;
 mod reference;
@@ -95,6 +96,7 @@ pub struct User<'a> {
     replies: BTreeMap<(usize, GroupId), Vec<Value>>,
     /// Each client's open session in each group.
     sessions: BTreeMap<(usize, GroupId), SessionId>,
+    awaits_many_sessions: bool,
     operator: Operator,
     clocks: clocks::Clocks,
     /// The first member's disk before the first command.
@@ -118,6 +120,7 @@ pub fn run(spec: &Spec, plan: Plan, job: &Job) -> Outcome {
         clients: vec![(0, None); plan.clients],
         replies: BTreeMap::new(),
         sessions: BTreeMap::new(),
+        awaits_many_sessions: many_sessions::is_drawn(&plan),
         operator: Operator::new(&plan, spec.previous.is_some()),
         clocks: clocks::Clocks::new(&plan),
         early_disk: None,

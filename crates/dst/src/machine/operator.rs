@@ -155,6 +155,7 @@ impl World<User<'_>> {
     fn operate(&mut self, any: usize, what: u64, draw: u64, down_us: u64) -> Checked {
         let up = self.up();
         self.read_log(any, draw >> 8)?;
+        self.open_many_sessions(any);
         if self.plan.on(Fault::ClockOffset) && self.app.spec.needs_services() {
             self.disturb_clocks(any, what, draw);
         }

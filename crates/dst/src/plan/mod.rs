@@ -9,6 +9,7 @@
 //! others.
 
 pub mod epilogues;
+mod member_settings;
 pub mod releases;
 pub mod scenario;
 mod settings;
@@ -35,6 +36,8 @@ pub type Seed = crate::kit::seed::Seed<Point>;
 /// Maximum numbers of initial members, initial groups and clients.
 pub const MEMBERS_MAX: usize = 7;
 pub const GROUPS_MAX: u64 = 64;
+/// The number of initial groups in a run with `Fault::ManyGroups`.
+pub const MANY_GROUPS: u64 = 1_000;
 const CLIENTS_MAX: u64 = 64;
 
 crate::plan! {
@@ -77,6 +80,8 @@ pub struct Plan {
     pub clients: usize,
     pub think_us: u64,
     pub timeout_us: u64,
+    /// Whether calls during the faults draw their own deadlines, below and beyond `timeout_us`.
+    pub has_own_deadlines: bool,
     /// Number of additional clients that renew something at the last moment, if the workload has any.
     pub keepers: u64,
     /// Maximum number of concurrent calls per client.
@@ -148,6 +153,7 @@ impl Plan {
             clients: 0,
             think_us: 10 * MS,
             timeout_us: SECOND,
+            has_own_deadlines: seed.stream("plan-deadlines").chance(2, 3),
             keepers: 0,
             pipeline: 1,
             in_step: seed.stream("plan-step").chance(1, 8),
@@ -186,7 +192,7 @@ impl Plan {
     pub fn validate(&self, tape: &Tape) -> Result<(), String> {
         for (field, value, range) in [
             ("members", self.members as u64, 1..=MEMBERS_MAX as u64),
-            ("groups", self.groups, 1..=GROUPS_MAX),
+            ("groups", self.groups, 1..=MANY_GROUPS),
             ("clients", self.clients as u64, 1..=CLIENTS_MAX),
             ("tick_us", self.tick_us, MS..=SECOND),
         ] {

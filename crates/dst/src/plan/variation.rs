@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `/brief:1` | less load and more faults, so that the run is cheap |
 //! | `/small:1` | a *small world*, whose keys, lengths and times have two or three values; with `:2`, every step and batch limit is tiny too |
+//! | `/large:3` | one kind of object is large, which the tier chooses by the number |
 //! | `/with.no-space:1` | the plan has this fault too; with `:0`, it does not |
 //! | `/until:4` | the random faults end after 4 s at the latest |
 //! | `/again:7` | the same plan, with other decisions from the start |
@@ -18,6 +19,7 @@ use quorate_raft::types::prng::Prng;
 
 pub const BRIEF: &str = "brief";
 pub const SMALL: &str = "small";
+pub const LARGE: &str = "large";
 pub const AGAIN: &str = "again";
 pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";

@@ -1,6 +1,7 @@
 //! The life of a client call, from its start to its response.
 
 use super::World;
+use super::deadlines::Admission;
 use super::event::Event;
 use super::slot::Condition;
 use crate::checkers::invariants::is_corrupted;
@@ -29,6 +30,8 @@ pub struct Calls {
     pub(super) of: BTreeMap<CallId, usize>,
     /// The open calls that were made beside their client's own sequence of calls.
     extra: BTreeSet<CallId>,
+    /// The calls that a core has received, and has not answered yet.
+    pub(super) admissions: BTreeMap<CallId, Admission>,
     /// Whether clients have stopped starting new calls.
     pub are_stopped: bool,
     /// Whether the clients together send one call per `CALL_INTERVAL_US`, whatever the plan says.
@@ -56,7 +59,7 @@ impl<A: Application> World<A> {
     }
 
     pub fn start_call(&mut self, c: usize, group: GroupId, call: A::Call) {
-        self.start_call_with_timeout(c, group, call, self.plan.timeout_us);
+        self.start_call_with_timeout(c, group, call, self.draw_time_limit_us(c));
     }
 
     /// Sends a call through member `m`, without changing when and where client `c` sends its own.
@@ -121,6 +124,11 @@ impl<A: Application> World<A> {
         if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
             return Ok(());
         }
+        if given_up {
+            // The front end cancels every request whose caller has left.
+            let delay = self.decisions.latency_rng.between(1, 200);
+            self.deliver_after(delay, m, Action::Cancel { token: Token(call) });
+        }
         self.report.trace.word(call);
         self.report.trace.call_arrives(self.now_us, call);
         // If the member could not open the group at startup, it has only an empty placeholder for
@@ -134,6 +142,7 @@ impl<A: Application> World<A> {
 
     /// Records that member `m` passes a call to its core. It must fail if the group is suspended there.
     pub fn admitted(&mut self, m: usize, call: CallId, group: GroupId) {
+        self.record_admission(m, call);
         if self.live(m).root().catalogue.phase(group) != Phase::Serving
             || is_corrupted("suspended-served")
         {
@@ -154,6 +163,7 @@ impl<A: Application> World<A> {
 
     pub fn answer(&mut self, call: CallId, answer: A::Answer) {
         let Some(&c) = self.calls.of.get(&call) else { return };
+        self.calls.admissions.remove(&call);
         self.report.trace.call_leaves(self.now_us, call);
         let may_lose =
             self.plan.on(Fault::LostReply) && self.chaos.is_on && self.service.phase.is_none();
@@ -227,6 +237,7 @@ impl<A: Application> World<A> {
     pub fn give_up(&mut self, c: usize, call: CallId) -> Checked {
         let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
         self.report.trace.call_given_up(self.now_us, call);
+        self.check_not_overdue(call)?;
         A::on_abandon(self, c, call, &open);
         let m = open.member;
         let is_own = !self.calls.extra.remove(&call);

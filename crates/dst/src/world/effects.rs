@@ -81,6 +81,7 @@ impl<A: Application> World<A> {
             }
             Effect::Core(Action::CheckpointDone { held, .. }) => {
                 self.note(|| format!("{m} finishes a checkpoint: held {held:?}"));
+                self.check_checkpoint(m, held)?;
             }
             _ => {}
         }
@@ -163,6 +164,9 @@ impl<A: Application> World<A> {
             return broken!("wiped-applies", format!("{node} was wiped, but applies entries"));
         }
         self.check_entries(m, job)?;
+        if let Some(change) = job.entries.iter().rfind(|it| it.kind == EntryKind::ConfChange) {
+            self.check_commit_on_disk(m, job.group, change.index)?;
+        }
         // `on_apply` needs an upper bound on the term in which the entries were committed. Use the
         // replica's current term, or `u64::MAX` if the replica is being dropped and has no Raft
         // status.

@@ -211,7 +211,7 @@ impl<A: Application> World<A> {
         let core = &leader.member.core;
         let own = match is_corrupted("leader-outranked") {
             true => 0,
-            false => self.plan.leader_priority(core.config().origin),
+            false => self.plan.member_priority(core.config()),
         };
         let alarms = core.group(group).map_or(&[][..], |it| it.alarms());
         let is_better = |id: &NodeId| {

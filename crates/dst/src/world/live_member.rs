@@ -9,6 +9,7 @@ use crate::kit::handshake::Endpoint;
 use crate::kit::raft::{LogShape, RaftState};
 use crate::kit::trace::hash_bytes;
 use crate::plan::{Plan, pick};
+use crate::world::durability::LatestBatch;
 use crate::world::limits::with_small_limits;
 use quorate_engine::apply::Applier;
 use quorate_engine::apply::meta::GroupMeta;
@@ -138,6 +139,10 @@ pub struct Live<M: StateMachine> {
     endpoint: Endpoint,
     /// The size of this process's cache.
     pub cache_bytes: usize,
+    /// The interval between this process's ticks, and how many it has handled.
+    pub tick_us: u64,
+    pub ticks: u64,
+    pub latest_batch: LatestBatch,
     /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
     /// The index of the latest Raft snapshot that the member offered for each group.
@@ -209,7 +214,9 @@ impl<M: StateMachine> Live<M> {
         core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
         let groups = (1..=plan.groups).map(GroupId).collect();
         let bootstrap = setup.origin.bootstrap(groups);
-        with_small_limits(plan, BootConfig::new("/data", core, bootstrap))
+        let mut config = with_small_limits(plan, BootConfig::new("/data", core, bootstrap));
+        plan.apply_member_settings(&mut config.core);
+        config
     }
 
     pub fn start(
@@ -238,7 +245,7 @@ impl<M: StateMachine> Live<M> {
         }
         member.core.configure_scrub(scrub);
         if setup.binary.supported >= ClusterVersion::V4 {
-            let priority = plan.leader_priority(member.core.config().origin);
+            let priority = plan.member_priority(member.core.config());
             member.core.handle(Action::SetLeaderPriority(priority));
         }
         // The number differs between members, so equal replicas show that it changes no result.
@@ -266,6 +273,9 @@ impl<M: StateMachine> Live<M> {
             member,
             endpoint: Endpoint::new(identity, setup.binary.supported),
             cache_bytes: store_options.cache_bytes,
+            tick_us: plan.timeouts_of(setup.node).0,
+            ticks: 0,
+            latest_batch: LatestBatch::default(),
             terms: BTreeMap::new(),
             pinned: BTreeMap::new(),
             busy: [false; 3],
@@ -402,6 +412,7 @@ impl<M: StateMachine> Live<M> {
     pub fn handle(&mut self, now_ms: u64, action: Action<M>) {
         self.member.core.at(now_ms);
         if let Action::Tick { now_ms } = &action {
+            self.ticks += 1;
             self.member.store.server.tick(*now_ms);
         }
         self.monitor_action(&action);

@@ -14,7 +14,9 @@ pub mod clock;
 pub mod cluster;
 mod core_monitors;
 mod crash_points;
+mod deadlines;
 mod decisions;
+mod durability;
 mod early_checks;
 mod effects;
 mod event;
@@ -263,6 +265,7 @@ impl<A: Application> World<A> {
         self.schedule_act(first_us);
         self.chaos.is_on = true;
         self.start_upgrades();
+        self.add_early_learner();
         let mut end_us = self.plan.faults_end_us();
         while self.now_us < end_us.min(self.chaos.ends_us) {
             // A requested crash shortens the fault phase. End it at exactly that time, because the
@@ -368,7 +371,7 @@ impl<A: Application> World<A> {
             Event::Tick { m, p } => {
                 self.report.trace.word(m as u64);
                 let slot = &self.slots[m];
-                let every_us = slot.clock.true_us(self.plan.tick_us);
+                let every_us = slot.clock.true_us(slot.live.as_ref().map_or(0, |it| it.tick_us));
                 let (now_ms, starved) =
                     (slot.now_ms(self.now_us), slot.starved_until_us > self.now_us);
                 if slot.clock.drifts() {

@@ -23,8 +23,8 @@ use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
-    ClusterReply, ConfChange, ConfChangeKind, Entry, GroupId, LogIndex, Message, MessageBody,
-    NodeId, StorageError, Term,
+    ClusterReply, ConfChange, ConfChangeKind, Entry, GroupId, HardState, LogIndex, Message,
+    MessageBody, NodeId, StorageError, Term,
 };
 use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_storage::wal::Record;
@@ -57,6 +57,7 @@ fn small_with<A: SelfTested>(change: impl FnOnce(&mut Plan)) -> World<A> {
 
         (plan.members, plan.groups, plan.quota_bytes, plan.clients) = (3, 1, 0, 3);
         (plan.tick_us, plan.think_us, plan.timeout_us) = (20 * MS, 10 * MS, SECOND);
+        plan.has_own_deadlines = false;
         (plan.tail_entries, plan.cache_bytes) = (50, 64 << 10);
         change(plan);
     });
@@ -132,6 +133,7 @@ pub fn with_corrupted_observation<A: SelfTested>(
 pub fn self_check<A: SelfTested>() {
     starts::<A>();
     files::<A>();
+    durability::<A>();
     bounds::<A>();
     replicas::<A>();
     check_clusters_refuse_each_other::<A>();
@@ -252,6 +254,29 @@ fn files<A: SelfTested>() {
     with_corrupted_world::<A>("false-damage", |world, corrupt| {
         world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
         world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))
+    });
+}
+
+fn durability<A: SelfTested>() {
+    let beyond = |corrupt| LogIndex(if corrupt { u64::MAX } else { 1 });
+    with_corrupted_world::<A>("not-durable", |world, corrupt| {
+        if corrupt {
+            // Tell the checker of a vote that the member has never written.
+            let node = world.slots[0].node;
+            let hard = HardState { term: Term(99), vote: node, ..HardState::default() };
+            world.checkers.safety.on_write(node, &[Record::HardState { group: G, hard }]);
+            world.checkers.safety.on_synced(node);
+        }
+        world.check_wal_on_disk(0)
+    });
+    with_corrupted_world::<A>("not-durable", |world, corrupt| {
+        world.check_commit_on_disk(0, G, beyond(corrupt))
+    });
+    with_corrupted_world::<A>("not-durable", |world, corrupt| {
+        world.check_batches_on_disk(0, beyond(corrupt).0)
+    });
+    with_corrupted_world::<A>("not-durable", |world, corrupt| {
+        world.check_store_on_disk(0, "a self-test", &[(G, beyond(corrupt))])
     });
 }
 
@@ -466,6 +491,11 @@ fn service<A: SelfTested>() {
     with_corrupted_world::<A>("answer-without-quorum", |world, corrupt| {
         world.service.phase = corrupt.then_some(QuorumPhase::Loss);
         later(world, SECOND)
+    });
+    with_corrupted_world::<A>("request-overdue", |world, corrupt| {
+        world.record_admission(0, u64::MAX);
+        world.live(0).ticks += if corrupt { 1_000 } else { 100 };
+        world.check_not_overdue(u64::MAX)
     });
     with_corrupted_observation::<A>("suspended-served", |world| later(world, SECOND));
     with_corrupted_world::<A>("not-converged", |world, corrupt| {

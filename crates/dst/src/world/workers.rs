@@ -129,6 +129,7 @@ impl<A: Application> World<A> {
         let live = self.live(m);
         live.busy[0] = false;
         let mut enters_term = None;
+        let mut written = None;
         match live.member.log.next() {
             None => {
                 if !live.member.log.needs_upkeep() {
@@ -153,6 +154,8 @@ impl<A: Application> World<A> {
                 if !wiped {
                     self.checkers.safety.on_write(node, &records);
                 }
+                self.check_installed_snapshots(m, &records)?;
+                written = Some(records);
             }
             Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
                 self.checkers.safety.on_discard(node, group, from)?;
@@ -165,10 +168,15 @@ impl<A: Application> World<A> {
                 | WalJob::Repair(_),
             ) => {}
         }
+        let unsynced_before = self.slots[m].disk.unsynced_bytes();
         let outcome = match self.live(m).member.log.step() {
             Ok(outcome) => outcome,
             Err(error) => return Ok(Err(error)),
         };
+        let unsynced = self.slots[m].disk.unsynced_bytes();
+        if let Some(records) = written {
+            self.live(m).latest_batch.on_write(&records, unsynced.saturating_sub(unsynced_before));
+        }
         if let Some(enters_term) = enters_term {
             if let Some(for_us) = self.slots[m].stall_us.take() {
                 self.stall(m, for_us);
@@ -179,6 +187,9 @@ impl<A: Application> World<A> {
         if let Action::Repair(RepairAction::EntriesReplaced(group, entries)) = &action {
             self.checkers.safety.on_repaired(node, *group, entries);
         }
+        if let Action::Repair(RepairAction::BatchesCounted(Some(batches))) = action {
+            self.check_wal_length(m, batches)?;
+        }
         if self.crashes_before(m, Moment::Tell) {
             return Ok(Ok(true));
         }
@@ -188,6 +199,7 @@ impl<A: Application> World<A> {
         }
         if !wiped {
             self.checkers.safety.on_synced(node);
+            self.check_sync(m, unsynced_before.saturating_sub(unsynced))?;
         }
         // Pass the completed sync to the core at once. In production the core and the WAL worker
         // share a thread, so there is no delay between them.

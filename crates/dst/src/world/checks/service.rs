@@ -1,19 +1,27 @@
 //! Checks that groups serve reads and writes, by sending calls until one succeeds.
 
 use crate::kit::raft::Checked;
-use crate::plan::SECOND;
+use crate::plan::{GROUPS_MAX, SECOND};
 use crate::rule;
 use crate::world::{Application, Probe, World};
 use quorate_engine::types::GroupId;
 
 /// These calls stay open until their wait ends.
 const NO_TIMEOUT_US: u64 = 1_000_000 * SECOND;
+const SAMPLED_GROUPS: usize = 8;
 
 impl<A: Application> World<A> {
+    /// Returns the groups that get calls: all of them, or a sample if there are very many.
+    fn probed_groups(&self) -> Vec<GroupId> {
+        let groups = self.groups();
+        let stride = if self.plan.groups > GROUPS_MAX { groups.len() / SAMPLED_GROUPS } else { 1 };
+        groups.into_iter().step_by(stride.max(1)).collect()
+    }
+
     /// Checks that every group answers a linearizable call and accepts a write.
     pub(crate) fn check_service(&mut self) -> Checked {
         self.resume_keyspaces()?;
-        for group in self.groups() {
+        for group in self.probed_groups() {
             self.check_serves(group, Probe::Read, None)?;
         }
         self.check_accepts_writes()
@@ -22,7 +30,7 @@ impl<A: Application> World<A> {
     /// Checks that every group accepts a write. This catches a leader that answers only reads
     /// because a leadership transfer or configuration change never finishes.
     pub fn check_accepts_writes(&mut self) -> Checked {
-        let mut groups = self.groups().into_iter();
+        let mut groups = self.probed_groups().into_iter();
         groups.try_for_each(|group| self.check_serves(group, Probe::Write("service"), None))
     }
 
@@ -30,7 +38,7 @@ impl<A: Application> World<A> {
     /// write was lost.
     pub(crate) fn read_everything(&mut self) -> Checked {
         for m in 0..self.slots.len() {
-            for group in self.groups() {
+            for group in self.probed_groups() {
                 self.check_serves(group, Probe::ReadAll, Some(m))?;
             }
         }

@@ -11,7 +11,7 @@ use crate::kit::raft::Checked;
 use crate::kit::raft::configurations::{changed, is_quorum};
 use crate::plan::SECOND;
 use crate::rule;
-use crate::world::{Application, Condition, Gone, Probe, SLOTS_MAX, World};
+use crate::world::{Application, Condition, Event, Gone, Probe, SLOTS_MAX, World};
 use quorate_engine::Error;
 use quorate_engine::cluster::membership::{MembershipChange, member_id};
 use quorate_engine::core::action::{Action, RequestResult, Token};
@@ -235,6 +235,16 @@ impl<A: Application> World<A> {
                 self.chaos.roster.expected.retain(|id| !refused.contains(id));
             }
             self.chaos.roster.asked = None;
+        }
+    }
+
+    /// In half of the runs that add learners, adds one before the other faults begin. It then meets
+    /// all of them, unless the run promotes or removes members.
+    pub(crate) fn add_early_learner(&mut self) {
+        let mut rng = self.plan.stream("early-learner");
+        if self.plan.draws(Fault::AddLearner) && rng.chance(1, 2) {
+            let act = Act::Members { fault: Fault::AddLearner, draw: rng.next_u64() };
+            self.after(self.plan.election_us() * 11 / 4, Event::Act { act });
         }
     }
 
