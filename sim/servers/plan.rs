@@ -192,7 +192,7 @@ pub fn space() -> Space {
         Timeouts,
         Main,
         Migration,
-        Operator,
+        Main,
         Application,
         Embedded,
         Main,
@@ -210,6 +210,7 @@ pub fn space() -> Space {
         aims: FAULTS.iter().copied().filter(can_aim).collect(),
         parts: parts.map(|it| (ONLY, it as u64)).into(),
         timed_one_in: 3,
+        ..Space::default()
     }
 }
 

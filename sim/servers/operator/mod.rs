@@ -9,7 +9,7 @@
 //! `model` records what was written when, and `client` sends the requests. The steps are in
 //! `members`, `keyspaces`, `files`, `continuous`, `restore`, `survivor`, `takeover`, `upgrade`,
 //! `wal_replays`, `wrong_starts` and `wrong_restores`. `refusals` checks the steps that fail, and
-//! `exposure` lets faults interrupt them.
+//! `exposure` lets faults interrupt them, and `reach` tracks what those hide from a snapshot.
 
 mod client;
 mod continuous;
@@ -19,6 +19,7 @@ mod files;
 mod keyspaces;
 mod members;
 mod model;
+mod reach;
 mod refusals;
 mod restore;
 mod survivor;
@@ -46,7 +47,8 @@ use std::sync::{Arc, Mutex};
 /// The WAL directory of a member that keeps its WAL outside its data directory.
 const WAL_DIR: &str = "/elsewhere/wal";
 
-const STEPS: usize = 14;
+/// The numbers of random steps, of which a run draws one. Most bugs need only a few steps.
+const STEP_COUNTS: [usize; 4] = [3, 5, 5, 14];
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -190,19 +192,8 @@ pub async fn run(world: Arc<World>) -> Checked {
         })
         .await;
     });
-    let deck: Vec<Step> =
-        WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
-    let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
-    let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
-    let last = [
-        Step::TestBackups,
-        Step::ForceNewCluster,
-        Step::ForceRemovedMember,
-        Step::InterruptTakeovers,
-    ];
-    let steps: Vec<Step> = first.into_iter().chain(drawn).chain(last).collect();
     let mut checked = Ok(());
-    for step in steps {
+    for step in operator.draw_steps() {
         world.recorder.event(0xe1, step as u64, &[]);
         world.recorder.note(|| format!("operator: {step:?}"));
         let goal = format!("the operator's step {step:?}");
@@ -218,6 +209,22 @@ pub async fn run(world: Arc<World>) -> Checked {
 }
 
 impl Operator {
+    fn draw_steps(&self) -> Vec<Step> {
+        let deck: Vec<Step> =
+            WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
+        let count = STEP_COUNTS[self.client.draw(STEP_COUNTS.len() as u64) as usize];
+
+        let mut steps = vec![Step::LoseAllAndRecreate, Step::CreateGroup];
+        steps.extend((0..count).map(|_| deck[self.client.draw(deck.len() as u64) as usize]));
+        steps.extend([
+            Step::TestBackups,
+            Step::ForceNewCluster,
+            Step::ForceRemovedMember,
+            Step::InterruptTakeovers,
+        ]);
+        steps
+    }
+
     /// Exposes half of the starts of members, until the next `check_cluster`. A second operator's snapshot
     /// could be of a wrongly restored member, so there is none.
     fn expose_starts(&self) {
@@ -233,20 +240,12 @@ impl Operator {
         }
         let (exposure, lead_us) = (self.exposure.clone(), self.client.draw(SECOND));
         self.backup.end_coverage();
-        let earlier_files = self.files.len();
         exposure.begin(lead_us, true);
         self.world.pause_us(lead_us).await;
         Box::pin(self.step(step)).await?;
         self.backup.cancel_coverage();
         exposure.end().await;
         self.files.append(&mut lock(&exposure.saved));
-        // The faults may have cut off all replicas of a keyspace that only some members have.
-        if self.with_history(|it| it.keyspaces.iter().any(|it| it.replicas > 0)) {
-            let saved = self.files.iter_mut().skip(earlier_files);
-            for file in saved.filter(|file| file.kind == files::Kind::Snapshot) {
-                file.kind = files::Kind::SnapshotWithMemberDown;
-            }
-        }
         self.recover("faults").await
     }
 
@@ -313,6 +312,7 @@ impl Operator {
             check_state(&format!("member {host} after {step}"), running, window, &observed, &[])?;
             self.check_member_count(step, host, self.world.plan.members)?;
         }
+        self.exposure.disturbed.clear();
         Ok(())
     }
 }

@@ -5,12 +5,14 @@
 //! |---|---|
 //! | `/brief:1` | less load and more faults, so that the run is cheap |
 //! | `/small:1` | a *small world*, whose keys, lengths and times have two or three values; with `:2`, every step and batch limit is tiny too |
+//! | `/large:3` | one kind of object is large, which the tier chooses by the number |
 //! | `/with.no-space:1` | the plan has this fault too; with `:0`, it does not |
 //! | `/timed:1` | a *timed run*, with lasting faults and a bound for each request |
 //! | `/until:4` | the random faults end after 4 s at the latest |
 //! | `/again:7` | the same plan, with other decisions from the start |
 //! | `/crash.1.4500123:77` | a `Branch` at 4.500123 s, which crashes member 1; 77 seeds its details |
 
+use super::epilogues::EPILOGUES;
 use super::scenario::MOVES;
 use super::{MS, Plan, SECOND, Seed, pick};
 use crate::faults::Fault;
@@ -19,21 +21,12 @@ use quorate_raft::types::prng::Prng;
 pub const BRIEF: &str = "brief";
 pub const SMALL: &str = "small";
 pub const TIMED: &str = "timed";
+pub const LARGE: &str = "large";
 pub const AGAIN: &str = "again";
 pub const UNTIL: &str = "until";
 pub const WITH: &str = "with.";
 /// The search branches during faults, which last minutes at most.
 const BRANCH_US_MAX: u64 = 7_200 * SECOND;
-
-/// Faults that follow the final checks, on a healed or a separate cluster. A branch would only repeat
-/// what its parent did there.
-const EPILOGUES: [Fault; 5] = [
-    Fault::DeletedFiles,
-    Fault::IdleDamage,
-    Fault::RangeDamage,
-    Fault::OlderCopy,
-    Fault::KnownLimit,
-];
 
 /// The moment at which a run leaves the run that it was derived from, by injecting another fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +139,7 @@ impl Plan {
         for Branch { fault, at_us, word, .. } in seed.reseeded.iter().filter_map(Branch::parse) {
             // Long enough for the recovery to begin, so that the next branch can aim at it.
             self.branch_end_us = at_us + (3 + word % 3) * self.election_us();
+            // A branch would only repeat its parent's epilogues.
             self.faults.extend(EPILOGUES.map(|it| (it, false)));
             if !self.on(fault) && allows(self, fault) {
                 self.aimed.insert(fault, true);

@@ -16,6 +16,7 @@ use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
 use crate::nemesis::log_uniform;
 use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, TIMED, WITH};
+use crate::plan::epilogues::EPILOGUES;
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
 use quorate_raft::types::prng::Prng;
@@ -63,6 +64,11 @@ const COMMANDS: &[Fault] = &[
 const ROUND_TRIP_US: (u64, u64) = (200, 30 * MS);
 /// The most suffixes of a seed, which must fit on a line.
 const SUFFIXES_MAX: usize = 16;
+/// One new plan in this many gets the next epilogue.
+const EPILOGUE_INTERVAL: u64 = 6;
+/// An epilogue reaches many rare probes, so its plan is repeated often. One repetition in this many
+/// keeps the epilogue.
+const EPILOGUE_REPEATED_ONE_IN: u64 = 4;
 const CORPUS_SEEDS_MAX: usize = 1_000;
 /// Starting a member takes about as long as this many events.
 const EVENTS_PER_START: u64 = 300;
@@ -72,6 +78,8 @@ const EVENTS_PER_START: u64 = 300;
 pub struct Space {
     /// The faults that it may add to a plan.
     pub faults: Vec<Fault>,
+    /// The scripted scenarios at the end of a run, which some new plans get in turn.
+    pub epilogues: Vec<Fault>,
     /// The faults that a branch may inject.
     pub aims: Vec<Fault>,
     /// Suffixes of the tier's own, which new plans get in turn.
@@ -83,12 +91,14 @@ pub struct Space {
 impl Space {
     /// Returns the space of a tier that runs in `World`.
     pub fn of(faults: &[Fault]) -> Space {
-        let can_add = |it: &Fault| !it.is_servers_only() && !it.is_lasting();
-        let faults = Vec::from_iter(faults.iter().copied().filter(can_add));
+        let epilogues = EPILOGUES.into_iter().filter(|it| faults.contains(it)).collect();
+        let is_added = |it: &Fault| !it.is_servers_only() && !it.is_lasting() && !EPILOGUES.contains(it);
+        let faults = Vec::from_iter(faults.iter().copied().filter(is_added));
+
         // These two change the plan, and thereby the run before the branch.
         let can_aim = |it: &Fault| it.is_act() && !matches!(it, MoveGroup | Restored);
         let aims = faults.iter().copied().filter(can_aim).collect();
-        Space { aims, faults, ..Space::default() }
+        Space { faults, epilogues, aims, ..Space::default() }
     }
 
     pub fn with_timed_runs(self, one_in: u64) -> Space {
@@ -128,6 +138,10 @@ pub struct Search {
 /// an older one can keep many cores busy.
 fn horizon(n: u64) -> u64 {
     n.saturating_sub((n / 8).clamp(4, 512))
+}
+
+fn is_epilogue((name, _): &(String, u64)) -> bool {
+    EPILOGUES.iter().any(|epilogue| name.strip_prefix(WITH) == Some(epilogue.name()))
 }
 
 impl Search {
@@ -212,6 +226,11 @@ impl Search {
             let (name, value) = self.space.parts[self.plans as usize % self.space.parts.len()];
             seed.reseeded.push((name.to_owned(), value));
         }
+        if self.plans % EPILOGUE_INTERVAL == 1 && !self.space.epilogues.is_empty() {
+            let turn = (self.plans / EPILOGUE_INTERVAL) as usize;
+            let epilogue = self.space.epilogues[turn % self.space.epilogues.len()];
+            seed.reseeded.push((format!("{WITH}{}", epilogue.name()), 1));
+        }
         (0..3).for_each(|_| self.add_fault(&mut seed));
         if self.rng.chance(1, 2) {
             seed.reseeded.push((SMALL.to_owned(), self.rng.between(1, 2)));
@@ -258,6 +277,9 @@ impl Search {
             }
             None => {
                 seed.reseeded.retain(|it| it.0 != AGAIN && Branch::parse(it).is_none());
+                if !self.rng.chance(1, EPILOGUE_REPEATED_ONE_IN) {
+                    seed.reseeded.retain(|suffix| !is_epilogue(suffix));
+                }
                 self.add_fault(&mut seed);
                 seed.reseeded.push((AGAIN.to_owned(), self.rng.between(1, 99_999)));
             }
