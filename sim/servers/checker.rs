@@ -10,6 +10,7 @@
 //! Calls are checked in the order in which they end, so the first such entry is always a valid
 //! choice. The remaining checks are in `history`, as for the `members` tier.
 
+use super::rpc::is_unprocessed;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::{History, proposals_of};
 use crate::checkers::model::{Model, Outcome};
@@ -303,6 +304,12 @@ impl Checker {
         sent: &Sent,
         status: &Status,
     ) -> Result<Answer, Violation> {
+        if is_unprocessed(status) {
+            let answer = Answer::Failed { error: ApiError::Stopped, never: true };
+            self.history.end(now_us, sent.id, answer.clone())?;
+            return Ok(answer);
+        }
+
         let Some(error) = api_error(status) else { return Ok(self.abandon_call(sent.id)) };
         if error == ApiError::PermissionDenied {
             self.history.check_read_decision(sent.id, sent.user, false)?;

@@ -1,7 +1,7 @@
 //! Clients that send the random workload (`workload`) over gRPC, with occasional administrative
 //! RPCs.
 //!
-//! A client has one outstanding call, gives up after a timeout, and switches to another member when
+//! A client has one outstanding call, gives up at its deadline, and switches to another member when
 //! a call fails. It never learns the result of a call that it gave up on. The checker uses the Raft
 //! log to find out whether that call took effect.
 
@@ -42,7 +42,7 @@ pub async fn run(world: Arc<World>, id: u64) {
     let plan = &world.plan;
     let mut client = Client::new(plan, id);
     let hosts: Vec<usize> = world.hosts().collect();
-    let session = Session::new(world.clone(), user_of(id), &format!("session-{id}"));
+    let session = Session::varied(world.clone(), user_of(id), &format!("session-{id}"));
     loop {
         client.reseed_for_next(None, true);
         let pause_us = match world.liveness.is_required.load(Ordering::Relaxed) {
@@ -80,7 +80,7 @@ pub async fn run(world: Arc<World>, id: u64) {
 pub async fn burst(world: Arc<World>, draw: u64, calls: u64) {
     let Some(keyspace) = world.keyspace() else { return };
     world.recorder.fired(Fault::Burst);
-    let session = Arc::new(Session::new(world.clone(), "root", &format!("burst-{draw}")));
+    let session = Arc::new(Session::varied(world.clone(), "root", &format!("burst-{draw}")));
     let mut client = Client::new(&world.plan, 0);
     if draw.is_multiple_of(2) {
         let grant = Command::LeaseGrant {

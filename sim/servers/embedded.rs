@@ -272,8 +272,7 @@ impl Scenario<'_> {
         let power = Box::new(move || weak.upgrade().iter().for_each(|it| it.kill(host, true)));
         let process = SimProcess::new(number, host, costs, world.recorder.clone(), node, power);
         let disk = world.with(host, |machine| {
-            let (sim_process, role) = (process.clone(), Role::Operated);
-            machine.process = Some(Process { sim_process, role, running: None, front: None });
+            machine.process = Some(Process::new(process.clone(), Role::Operated));
             machine.disk.clone()
         });
         let io = io(&process, &disk, &world.fabric, &world.plan);

@@ -356,15 +356,9 @@ impl FinalChecks {
     }
 
     async fn stop_all(&self) -> Checked {
-        for host in self.world.hosts() {
-            let running = self.world.with(host, |machine| {
-                machine.stopping = true;
-                machine.process.as_ref().and_then(|process| process.running.clone())
-            });
-            // The self-test for `stop-hangs` skips the stop request, so that the check fails.
-            if let Some(running) = running.filter(|_| !is_corrupted("stop-hangs")) {
-                running.stop();
-            }
+        // The self-test for `stop-hangs` skips the stop request, so that the check fails.
+        if !is_corrupted("stop-hangs") {
+            self.world.hosts().for_each(|host| self.world.terminate(host));
         }
         let gone = || self.world.hosts().all(|host| self.world.with(host, |m| m.process.is_none()));
         self.world.wait_for(rule!("stop-hangs"), "the members to exit as requested", gone).await

@@ -1,36 +1,38 @@
 //! Runs a server process from its start to its exit.
 //!
-//! A process starts as in production. `cli` parses the flags into a configuration, the product's
-//! startup code starts the member, and the gRPC services serve it. This module also checks that
-//! every process exit was expected.
+//! A process runs as in production. `cli` parses the flags into a configuration, the product's
+//! startup code starts the member, and `cli` serves its clients and stops it. This module also checks
+//! that every process exit was expected.
 
 use super::net::address;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
-use super::rpc::Tunnel;
 use super::world::{Condition, Process, Role, World};
-use super::{damage, early_clients};
+use super::{damage, early_clients, flags};
 use crate::isolation::lock;
-use crate::plan::{MS, Plan, pick};
 use madsim::runtime::Handle;
 use quorate::api::admission::tokens::AuthOptions;
-use quorate::api::connection::server::RequestHandler as _;
+use quorate::api::connection::Spawner;
+use quorate::api::connection::server::{RequestHandler as _, Server, ServerOptions};
 use quorate::api::dispatch::{Front, Setup};
-use quorate::api::routing::forwarding::{Relay, RelayChannel};
+use quorate::api::routing::forwarding::Relay;
 use quorate::api::rpc_table::Counters;
 use quorate::kv::types::{Entry, GroupId};
-use quorate::member::{NodeHandle, Observer, start};
-use quorate_cli::server::config::Config;
-use quorate_cli::{server, server_config};
+use quorate::member::{NodeHandle, Observer, Running};
+use quorate::migration::Dialer;
+use quorate_cli::server::{self, serving};
 use quorate_dst::faults::Fault;
 use quorate_dst::world::limits::with_small_limits;
 use quorate_dst::{broken, rule};
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Io, TaskKind};
 use quorate_engine::runtime::shared::ExitReason;
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use tokio::sync::{SetOnce, mpsc};
+
+/// The connections that can wait at a client port until they are accepted.
+const BACKLOG: usize = 1_024;
 
 impl World {
     /// Starts a process on `host`, which must not have one.
@@ -51,9 +53,7 @@ impl World {
         let sim_process = SimProcess::new(number, host, costs, self.recorder.clone(), node, power);
         let disk = self.with(host, |machine| {
             assert!(machine.process.is_none(), "a machine runs only one process at a time");
-            let process =
-                Process { sim_process: sim_process.clone(), role, running: None, front: None };
-            machine.process = Some(process);
+            machine.process = Some(Process::new(sim_process.clone(), role));
             machine.stopping = false;
             machine.end = None;
             machine.disk.clone()
@@ -146,8 +146,7 @@ enum End {
     Member(ExitReason),
 }
 
-/// Runs one server process from start to exit. This is the simulator's version of `server::serve`
-/// in the CLI crate.
+/// Runs one server process from start to exit, with the steps of `server::serve` in the CLI crate.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     if let Some(world) = world.upgrade()
         && let Some(program) = world.program.get()
@@ -155,18 +154,20 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         world.recorder.check(program.clone().run(world.clone(), host, io).await);
         return End::Member(ExitReason::Asked);
     }
-    let Some((config, plan)) = world.upgrade().map(|w| {
-        let mut extra = w.with(host, |machine| machine.flags.clone());
-        if let Some(mut rng) = w.plan.setting_of(number, "scrub") {
-            w.recorder.fired(Fault::Settings);
-            w.recorder.mattered(Fault::Settings);
-            extra.insert("scrub-interval", pick(&mut rng, &["0s", "5s", "24h"]).to_owned());
+    let Some((plan, extra)) = world.upgrade().map(|world| {
+        if world.plan.on(Fault::Settings) {
+            world.recorder.fired(Fault::Settings);
+            world.recorder.mattered(Fault::Settings);
+            if role != Role::Operated {
+                world.recorder.note(|| format!("{host} has {:?}", flags::drawn(&world.plan, host)));
+            }
         }
-        let config = flags(&w.plan, host, role, extra);
-        (config, w.plan.clone())
+        (world.plan.clone(), world.with(host, |machine| machine.flags.clone()))
     }) else {
         return End::Member(ExitReason::Asked);
     };
+
+    let (config, extras) = flags::parse(&plan, (host, number), role, extra);
     let mut options = server::startup_options(&config);
     options.boot = with_small_limits(&plan.of_process(number), options.boot);
     // A write that exceeds this limit is never accepted, and restores send large chunks.
@@ -183,47 +184,99 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
     };
-    running.handle.configure_site(plan.leader_priority(number), learners_serve(&plan));
-    if let Some(dialer) = world.upgrade().and_then(|it| Some(it.dialers.get()?[host].clone())) {
-        quorate::migration::start(&running.handle, dialer);
-    }
-    let shards = Counters::shards(config.client_threads);
-    // Use the minimum bcrypt cost, to keep runs fast.
-    let options = Arc::new(AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() });
-    let weak = world.clone();
-    let open = move |from: &NodeHandle, to| {
-        RelayChannel::by(Tunnel { world: weak.clone(), from: from.clone(), to })
+
+    let server_options = server::server_options(&config);
+    let process = SimulatedProcess {
+        world: world.clone(),
+        host,
+        number,
+        role,
+        io: io.clone(),
+        server_options,
+        has_clients: !is_second_cluster,
     };
-    let setup = Setup::new(options, shards[0].clone(), shards.clone());
-    let front =
-        Front::new(&running.handle, Setup { relay: Arc::new(Relay::new(Box::new(open))), ..setup });
-    let beside = front.beside();
-    if let Some(world) = world.upgrade() {
-        world.with(host, |machine| {
-            if let Some(process) =
-                machine.process.as_mut().filter(|p| p.sim_process.number == number)
-            {
-                process.front = (!is_second_cluster).then_some(front);
-                process.running = Some(running.clone());
-                if role.is_member() {
-                    machine.member_role = role;
-                    machine.member = Some(running.handle.member_id());
-                    world.recorder.name(running.handle.member_id(), host);
-                }
-            }
-        });
-        if role.is_member() {
-            early_clients::connect(&world, host);
-        }
-    }
-    io.tasks.spawn("beside", TaskKind::Shared, Box::pin(beside));
-    running.handle.stopping().await;
-    End::Member(start::close(&running, &*io.clock).await)
+    let stop_signal = process.register(&running);
+    let stop = async move { _ = stop_signal.wait().await };
+
+    let auth = AuthOptions { bcrypt_cost: config.bcrypt_cost, ..AuthOptions::default() };
+    let ended = serving::serve_and_close((&config, extras), auth, &running, &io, process, stop);
+    ended.await.map_or_else(End::Refused, End::Member)
 }
 
-/// Returns whether the members have `--learner-serves-clients`.
-pub fn learners_serve(plan: &Plan) -> bool {
-    plan.stream("learners-serve").chance(1, 2)
+/// Takes the place of the operating system for the program's serving code.
+struct SimulatedProcess {
+    world: Weak<World>,
+    host: usize,
+    number: u64,
+    role: Role,
+    io: Io,
+    server_options: ServerOptions,
+    has_clients: bool,
+}
+
+impl SimulatedProcess {
+    /// Changes the world's record of this process, unless the process has been killed.
+    fn update(&self, change: impl FnOnce(&mut Process)) -> Option<Arc<World>> {
+        let world = self.world.upgrade()?;
+        world.with(self.host, |machine| {
+            machine.process.as_mut().filter(|it| it.sim_process.number == self.number).map(change)
+        })?;
+        Some(world)
+    }
+
+    /// Makes the member known to the world. Returns the signal with which the world stops it.
+    fn register(&self, running: &Arc<Running>) -> Arc<SetOnce<()>> {
+        let mut stop_signal = Arc::default();
+        let world = self.update(|process| {
+            process.running = Some(running.clone());
+            stop_signal = process.stop_signal.clone();
+        });
+
+        if let Some(world) = world.filter(|_| self.role.is_member()) {
+            let id = running.handle.member_id();
+            world.recorder.name(id, self.host);
+            world.with(self.host, |machine| {
+                machine.member_role = self.role;
+                machine.member = Some(id);
+            });
+        }
+        stop_signal
+    }
+}
+
+impl serving::Process for SimulatedProcess {
+    fn source_dialer(&self) -> Option<Arc<dyn Dialer>> {
+        Some(self.world.upgrade()?.dialers.get()?[self.host].clone())
+    }
+
+    fn serve(
+        &mut self,
+        node: &NodeHandle,
+        shards: &Arc<[Arc<Counters>]>,
+        setup: &dyn Fn(Arc<Counters>) -> Setup,
+    ) -> std::io::Result<Server> {
+        let make = |counters, spawner| {
+            let relay = Arc::new(Relay::with_spawner(spawner));
+            Front::new(node, Setup { relay, ..setup(counters) })
+        };
+        let (port, accepted) = mpsc::channel(BACKLOG);
+        let server = Server::start_on(&self.io, accepted, &self.server_options, shards, &make);
+
+        // Requests without a connection need services that outlast the client threads.
+        let tasks = self.io.tasks.clone();
+        let spawner = Spawner::new(move |task| drop(tasks.spawn("direct", TaskKind::Shared, task)));
+        let front = make(shards[0].clone(), spawner.clone());
+        spawner.spawn(front.beside());
+
+        let world = self.update(|process| {
+            process.front = self.has_clients.then_some(front);
+            process.client_port = self.has_clients.then_some(port);
+        });
+        if let Some(world) = world.filter(|_| self.role.is_member()) {
+            early_clients::connect(&world, self.host);
+        }
+        Ok(server)
+    }
 }
 
 pub fn peer_url(host: usize) -> String {
@@ -234,34 +287,6 @@ pub fn peer_url(host: usize) -> String {
 pub fn initial_cluster(members: usize) -> String {
     let each = (0..members).map(|host| format!("m{host}={}", peer_url(host)));
     each.collect::<Vec<_>>().join(",")
-}
-
-/// Builds and parses the command line of the member on `host`.
-fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) -> Config {
-    let client = format!("http://10.0.0.{}:2379", host + 1);
-    let token = if role == Role::Foreign { "another" } else { "ours" };
-    let flags = [
-        ("name", format!("m{host}")),
-        ("data-dir", "/data".to_string()),
-        ("listen-peer-urls", peer_url(host)),
-        ("initial-advertise-peer-urls", peer_url(host)),
-        ("listen-client-urls", client.clone()),
-        ("advertise-client-urls", client),
-        ("initial-cluster", initial_cluster(plan.members)),
-        ("initial-cluster-token", token.to_string()),
-        ("heartbeat-interval", (plan.tick_us / MS).to_string()),
-        ("election-timeout", (plan.election_us() / MS).to_string()),
-        ("client-threads", "1".to_string()),
-        ("cache-bytes", plan.cache_bytes.max(1 << 20).to_string()),
-        ("snapshot-count", plan.tail_entries.min(100_000).to_string()),
-    ];
-    let extra = extra.into_iter().filter(|_| role != Role::Foreign);
-    let flags: BTreeMap<&str, String> = flags.into_iter().chain(extra).collect();
-    let args = flags.iter().map(|(name, value)| format!("--{name}={value}").into());
-    match server_config(args, []) {
-        Ok((config, _)) => config,
-        Err(exit) => panic!("invalid server flags: {}", exit.err),
-    }
 }
 
 /// Passes the entries that a process is about to apply to the checker.

@@ -9,15 +9,17 @@
 
 use super::auth::user_of;
 use super::retry::Client;
+use super::rpc::{Channel, is};
 use super::select::race;
 use super::session::Session;
+use super::spreading::Kind;
 use super::tasks;
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
 use crate::isolation::lock;
-use crate::plan::{MS, SECOND};
+use crate::plan::{MS, SECOND, pick};
 use bytes::Bytes;
 use quorate::api::convert::key_value_from_proto;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
@@ -28,14 +30,14 @@ use quorate::api::proto::{v3electionpb as election, v3lockpb};
 use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::command::{PutRequest, RangeRequest, SortOrder, SortTarget};
 use quorate::kv::types::reply::KeyValue;
-use quorate::kv::types::{Command, KeyRange, LeaseId, Term};
+use quorate::kv::types::{ApiError, Command, KeyRange, LeaseId, Term};
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tonic::Status;
+use tonic::{Response, Status};
 
 const CONTENDERS: u64 = 4;
 /// A contender's most writes in one round. Like other clients, contenders must not saturate a link
@@ -46,11 +48,27 @@ const ELECTION: &str = "poll";
 /// First lease ID of the contenders, above those of the random workload.
 const FIRST_LEASE: i64 = 1 << 40;
 
+/// The times of one run's contenders.
+#[derive(Clone, Copy)]
+struct Pace {
+    ttl_seconds: i64,
+    hold_us_max: u64,
+    /// The longest time after which a contender gives up.
+    patience_us_max: u64,
+}
+
+/// Owners change often, and leases expire under waiting calls.
+const QUICK: Pace = Pace { ttl_seconds: 2, hold_us_max: 100 * MS, patience_us_max: 4 * SECOND };
+/// Calls wait for longer than the members' request timeout.
+const SLOW: Pace = Pace { ttl_seconds: 25, hold_us_max: 10 * SECOND, patience_us_max: 40 * SECOND };
+
 /// Starts the contenders and one observer. They stop when `World::is_quiet` is true.
 pub fn spawn(world: &Arc<World>) {
+    let pace = pick(&mut world.plan.stream("contenders"), &[QUICK, QUICK, SLOW]);
     for number in 0..=CONTENDERS {
-        let session = Session::new(world.clone(), user_of(number), &format!("contender-{number}"));
-        let contender = Contender { world: world.clone(), session };
+        let session =
+            Session::varied(world.clone(), user_of(number), &format!("contender-{number}"));
+        let contender = Contender { world: world.clone(), session, pace };
         tasks::spawn(async move {
             let world = &contender.world;
             let mut lease = LeaseId(FIRST_LEASE * (number as i64 + 1));
@@ -69,7 +87,7 @@ pub fn spawn(world: &Arc<World>) {
                     }
                 };
                 // Giving up cancels the request, and the service then withdraws the key.
-                let patience_us = (4 * SECOND) >> contender.session.draw(4);
+                let patience_us = pace.patience_us_max >> contender.session.draw(4);
                 race(round, world.sleep_us(patience_us)).await;
             }
         });
@@ -79,6 +97,7 @@ pub fn spawn(world: &Arc<World>) {
 struct Contender {
     world: Arc<World>,
     session: Session,
+    pace: Pace,
 }
 
 impl Contender {
@@ -87,45 +106,83 @@ impl Contender {
         self.world.recorder.check(checked);
     }
 
+    async fn write<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        keyspace: &Keyspace,
+        attempt: impl FnMut(Channel) -> F,
+    ) -> Result<T, Status> {
+        let target = (keyspace, self.session.any_host());
+        self.session.send(target, Kind::Write, attempt).await.map(Response::into_inner)
+    }
+
     /// Acquires the lock or wins the election once. An RPC error ends the round.
     async fn contend(&self, keyspace: &Keyspace, lease: LeaseId) -> Result<(), Status> {
-        let (session, recorder) = (&self.session, &self.world.recorder);
-        let grant = Command::LeaseGrant { id: lease, ttl_seconds: 2 + session.draw(2) as i64 };
+        let session = &self.session;
+        let ttl_seconds = self.pace.ttl_seconds + session.draw(2) as i64;
+        let grant = Command::LeaseGrant { id: lease, ttl_seconds };
         let granted = session.call(keyspace, session.any_host(), Call::Write(grant)).await;
         if matches!(granted, Answer::Failed { .. }) {
             return Ok(());
         }
-        recorder.fired(Fault::Locks);
-        let channel = || session.channel(keyspace, session.any_host());
-        let hold = || self.world.sleep_us(session.draw(100 * MS));
+
+        self.world.recorder.fired(Fault::Locks);
         if session.draw(2) == 0 {
-            let request = v3lockpb::LockRequest { name: LOCK.into(), lease: lease.0 };
-            let locked = LockClient::new(channel()).lock(request).await?.into_inner();
-            recorder.mattered(Fault::Locks);
-            self.check(keyspace, |model| check_lock(model, LOCK, &locked));
-            hold().await;
-            LockClient::new(channel()).unlock(v3lockpb::UnlockRequest { key: locked.key }).await?;
-            return Ok(());
+            self.lock(keyspace, lease).await
+        } else {
+            self.campaign(keyspace, lease).await
         }
-        let (name, value) = (Bytes::from(ELECTION), Bytes::from(lease.to_string()));
-        let request = election::CampaignRequest { name: name.clone(), lease: lease.0, value };
-        let leader = ElectionClient::new(channel()).campaign(request).await?.into_inner().leader;
-        recorder.mattered(Fault::Locks);
+    }
+
+    async fn hold(&self) {
+        self.world.recorder.mattered(Fault::Locks);
+        let hold_us = self.session.draw(self.pace.hold_us_max);
+        self.world.sleep_us(hold_us).await;
+    }
+
+    async fn lock(&self, keyspace: &Keyspace, lease: LeaseId) -> Result<(), Status> {
+        let request = &v3lockpb::LockRequest { name: LOCK.into(), lease: lease.0 };
+        let lock = |channel| async { LockClient::new(channel).lock(request.clone()).await };
+        let locked = self.write(keyspace, lock).await.inspect_err(|status| {
+            self.check(keyspace, |model| check_withdrawn(model, LOCK, lease, status));
+        })?;
+        self.check(keyspace, |model| check_lock(model, LOCK, &locked));
+        self.hold().await;
+
+        let request = &v3lockpb::UnlockRequest { key: locked.key };
+        let unlock = |channel| async { LockClient::new(channel).unlock(request.clone()).await };
+        self.write(keyspace, unlock).await.map(drop)
+    }
+
+    async fn campaign(&self, keyspace: &Keyspace, lease: LeaseId) -> Result<(), Status> {
+        let client = ElectionClient::new;
+        let value = Bytes::from(lease.to_string());
+        let request = &election::CampaignRequest { name: ELECTION.into(), lease: lease.0, value };
+        let campaign = |channel| async { client(channel).campaign(request.clone()).await };
+        let elected = self.write(keyspace, campaign).await.inspect_err(|status| {
+            self.check(keyspace, |model| check_withdrawn(model, ELECTION, lease, status));
+        })?;
+        let leader = elected.leader;
         let created = leader.as_ref().map_or(0, |leader| leader.rev);
         self.check(keyspace, |model| check_elected(model, created));
-        hold().await;
-        let request = election::ProclaimRequest { leader: leader.clone(), value: "news".into() };
-        ElectionClient::new(channel()).proclaim(request).await?;
+        self.hold().await;
+
+        let request = &election::ProclaimRequest { leader: leader.clone(), value: "news".into() };
+        let proclaim = |channel| async { client(channel).proclaim(request.clone()).await };
+        self.write(keyspace, proclaim).await?;
+
+        let request = &election::LeaderRequest { name: ELECTION.into() };
+        let ask = |channel| async { client(channel).leader(request.clone()).await };
         let reported =
-            ElectionClient::new(channel()).leader(election::LeaderRequest { name }).await?;
+            self.session.send((keyspace, self.session.any_host()), Kind::Read, ask).await?;
         self.check(keyspace, |model| check_reported(model, reported.into_inner()));
-        ElectionClient::new(channel()).resign(election::ResignRequest { leader }).await?;
-        Ok(())
+
+        let request = &election::ResignRequest { leader };
+        let resign = |channel| async { client(channel).resign(request.clone()).await };
+        self.write(keyspace, resign).await.map(drop)
     }
 
     async fn observe(&self, keyspace: &Keyspace) -> Result<(), Status> {
-        let mut client =
-            ElectionClient::new(self.session.channel(keyspace, self.session.any_host()));
+        let mut client = ElectionClient::new(self.session.stream_channel(keyspace).await);
         let request = election::LeaderRequest { name: ELECTION.into() };
         let mut reports = client.observe(request).await?.into_inner();
         while let Some(report) = reports.message().await? {
@@ -192,6 +249,18 @@ fn check_lock(model: &Model, name: &str, locked: &v3lockpb::LockResponse) -> Che
     Ok(())
 }
 
+/// Checks that a call which has failed with `server stopped` has left no key (docs/failures.md).
+fn check_withdrawn(model: &Model, name: &str, lease: LeaseId, status: &Status) -> Checked {
+    let key = format!("{name}/{:x}", lease.0);
+    let read = RangeRequest { range: KeyRange::single(key.clone()), ..RangeRequest::default() };
+    ensure!(
+        !is(status, &ApiError::Stopped) || model.range_at(&read, model.revision()).kvs.is_empty(),
+        "lock-left-behind",
+        "a call has failed with `server stopped`, but its key {key:?} remains"
+    );
+    Ok(())
+}
+
 /// Checks that the winner of a campaign, whose key was `created` at that revision, has been the leader.
 /// It may have lost its lease since.
 fn check_elected(model: &Model, created: i64) -> Checked {
@@ -226,6 +295,10 @@ pub fn self_check() {
     control("lock-owner", |corrupt| {
         let key = if corrupt { "lock/a" } else { "lock/b" }.into();
         check_lock(&model, LOCK, &v3lockpb::LockResponse { header: header(3), key })
+    });
+    control("lock-left-behind", |corrupt| {
+        let lease = LeaseId(if corrupt { 0xa } else { 0xc });
+        check_withdrawn(&model, LOCK, lease, &ApiError::Stopped.into())
     });
     control("election-leader", |corrupt| check_elected(&model, if corrupt { 5 } else { 4 }));
     control("election-leader", |corrupt| {

@@ -127,19 +127,10 @@ async fn pause(world: &Arc<World>, target: Target) {
 /// Stops the member gracefully, as SIGTERM does, checks that it exits in time, and restarts it.
 async fn stop(world: &Arc<World>, target: Target) {
     let host = target.host;
-    let running = world.with(host, |machine| {
-        machine.stopping = true;
-        let process = machine.process.as_ref()?;
-        Some((process.sim_process.clone(), process.running.clone()?))
-    });
-    match running {
-        // The simulated clients have no connections that could delay the stop.
-        Some((process, running)) => {
-            process.spawn(async move { running.drain_and_stop(std::future::ready(())).await });
-        }
-        None if world.program.get().is_none() => return,
-        None => {}
+    if world.member_process(host).is_none() && world.program.get().is_none() {
+        return;
     }
+    world.terminate(host);
     if !wait_for_exit(world, host).await {
         world.violated(
             rule!("stop-hangs"),

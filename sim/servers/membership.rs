@@ -3,7 +3,8 @@
 //! One machine at a time is out of the cluster, and it always comes back with an empty disk. Every
 //! step is retried until it has taken effect.
 
-use super::launch::{initial_cluster, learners_serve, peer_url};
+use super::flags::serves_as_learner;
+use super::launch::{initial_cluster, peer_url};
 use super::retry::{Client, done_or};
 use super::rpc::Channel;
 use super::tasks;
@@ -117,7 +118,7 @@ impl Change {
         let member = self.client.retry("add", &self.others, add).await.0;
         self.join().await;
         if member.is_learner {
-            if learners_serve(&world.plan) {
+            if serves_as_learner(&world.plan, host) {
                 self.client.retry("read at a learner", &[host], |it| listed(it, member.id.0)).await;
                 // The workload's clients use it meanwhile.
                 world.sleep_us(self.client.draw(3 * world.plan.election_us())).await;

@@ -1,7 +1,7 @@
 //! The `servers` tier (tier 2), which runs whole server processes, in which only the I/O is
-//! simulated. It covers the async runtime, the gRPC services, and the peer connections with their
-//! handshake, dialing and framing. It uses madsim's executor and virtual time, with the simulator's
-//! own network, disk, clock and randomness.
+//! simulated. It covers the async runtime, the gRPC services, the client connections, and the peer
+//! connections with their handshake, dialing and framing. It uses madsim's executor and virtual time,
+//! with the simulator's own network, disk, clock and randomness.
 //!
 //! The `members` tier already covers consensus and storage. This tier tests the code around them,
 //! looking for work that is lost, duplicated or forgotten between tasks, streams and services. It
@@ -9,8 +9,8 @@
 //! it, and compares every response with the reference model.
 //!
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
-//! `nemesis`. `clients`, `watch` and `locks` make up the workload, whose keyspace `keyspaces`
-//! administers. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
+//! `nemesis`. `clients`, `watch`, `lease_holders` and `locks` make up the workload, whose keyspace
+//! `keyspaces` administers. In half of the seeds, `operator` runs after the main cluster has ended. It starts a
 //! second cluster, backs it up, wipes all its disks, and restores it. `migration` runs a source and
 //! one or two clusters that follow it.
 
@@ -19,17 +19,23 @@ mod auth;
 mod checker;
 mod clients;
 mod clock;
+mod connections;
 mod copies;
 mod damage;
+mod direct;
 mod disk;
 mod early_clients;
 mod embedded;
 mod export;
 mod final_checks;
+mod flags;
+mod gateway;
 mod hold;
 mod idle_keyspaces;
 mod keyspaces;
 mod launch;
+mod leaderless;
+mod lease_holders;
 mod locks;
 mod log_capture;
 mod lost_disk;
@@ -48,6 +54,7 @@ mod rpc;
 mod run_state;
 mod select;
 mod session;
+mod spreading;
 mod tasks;
 mod tenants;
 mod timeouts;
@@ -73,10 +80,8 @@ use select::{First, race};
 use std::pin::Pin;
 use std::sync::Arc;
 use timer_wheel::Wheel;
-use watch::Watcher;
 use world::World;
 
-const WATCHERS: usize = 3;
 /// Virtual time after which a seed is considered hung.
 const RUN_US_MAX: u64 = 600 * SECOND;
 
@@ -84,14 +89,13 @@ type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
 /// The parts that run one cluster at a time.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 7] = [
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 6] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
     (Part::Copies, copies::plan, |world| Box::pin(copies::run(world))),
     (Part::Application, application::plan, |world| Box::pin(application::run(world))),
     (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
-    (Part::Timeouts, timeouts::fast_plan, |world| Box::pin(timeouts::run_isolated(world))),
 ];
 
 /// Runs the checker self-tests for the invariants that are specific to this tier.
@@ -104,6 +108,9 @@ pub fn self_check() {
     tenants::self_check();
     keyspaces::self_check();
     locks::self_check();
+    leaderless::self_check();
+    lease_holders::self_check();
+    session::self_check();
     damage::self_check();
     lost_disk::self_check();
     copies::self_check();
@@ -200,11 +207,8 @@ async fn run_phases(world: &Arc<World>) {
     let clients = (1..=world.plan.clients as u64)
         .map(|id| tasks::spawn(clients::run(world.clone(), id)))
         .collect();
-    let watchers: Vec<Arc<Watcher>> =
-        (0..WATCHERS).map(|number| Watcher::new(&world.plan, number)).collect();
-    for (number, watcher) in watchers.iter().enumerate() {
-        tasks::spawn(watcher.clone().run(world.clone(), number));
-    }
+    let watchers = watch::spawn(world);
+    lease_holders::spawn(world);
     let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::CreateGroup));
     let tenants = tenants
         .map(|number| {

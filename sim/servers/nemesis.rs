@@ -116,7 +116,8 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
             world.fabric.set_slow(from, to, true);
         }
         Act::Reset { .. } => {
-            if world.fabric.reset(number) {
+            let hits_client = number >> 32 & 3 == 0 && world.connections.reset(number);
+            if hits_client || world.fabric.reset(number) {
                 recorder.fired(Fault::Reset);
                 recorder.mattered(Fault::Reset);
             }

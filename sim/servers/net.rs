@@ -30,6 +30,8 @@ use tokio::sync::Notify;
 const SYN_RETRY_US: u64 = 700_000;
 /// Bytes reserved for a read when the caller's buffer is full.
 const READ_BYTES_MIN: usize = 16 << 10;
+/// The first bytes that a member sends through a tunnel.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 #[derive(Clone, Copy, Default)]
 struct Link {
@@ -88,6 +90,9 @@ struct Stream {
     lost: bool,
     /// If set, one bit of the next read is flipped. This random number selects the bit.
     garbled: Option<u64>,
+    /// Whether the stream has become a tunnel. Like a client's own connection, a tunnel relies on the
+    /// checksums of TCP or TLS, so it is never garbled.
+    is_tunnel: bool,
 }
 
 struct State {
@@ -398,7 +403,7 @@ impl Fabric {
             if chunk.is_empty() {
                 pipe.chunks.pop_front();
             }
-            if let Some(draw) = stream.garbled.take() {
+            if let Some(draw) = stream.garbled.take().filter(|_| !stream.is_tunnel) {
                 let mut changed = BytesMut::from(&bytes[..]);
                 changed[(draw >> 3) as usize % take] ^= 1 << (draw & 7);
                 bytes = changed.freeze();
@@ -439,6 +444,7 @@ impl Fabric {
         let window = state.window;
         let delay = self.delay(&mut state, source, sink);
         let stream = state.streams.get_mut(&id).expect("checked above");
+        stream.is_tunnel |= bytes.starts_with(HTTP2_PREFACE);
         let pipe = &mut stream.pipes[side];
         if pipe.reset_at.is_some_and(|at| at <= now) {
             return Attempt::Done(Err(error(io::ErrorKind::ConnectionReset)));
@@ -579,6 +585,7 @@ async fn dial(
                         pipes: [Pipe::default(), Pipe::default()],
                         lost: false,
                         garbled: None,
+                        is_tunnel: false,
                     };
                     state.streams.insert(id, stream);
                     Some((back, Some(id)))

@@ -212,6 +212,13 @@ pub fn space() -> Space {
     }
 }
 
+/// Returns whether the run's clients use real connections. Those make a run about half as slow
+/// again, so only some runs have them. The suffix `/connections:N` turns them off or on.
+pub fn has_connections(plan: &Plan) -> bool {
+    let drawn = plan.stream("real-connections").chance(1, 3);
+    variation::value(&plan.name, "connections").map_or(drawn, |value| value > 0)
+}
+
 /// Returns whether members are removed or added during the run.
 pub fn changes_members(plan: &Plan) -> bool {
     [Fault::RemoveMember, Fault::AddMember].iter().chain(DAMAGES).any(|fault| plan.on(*fault))

@@ -3,35 +3,66 @@
 use super::checker::{Response, Sent};
 use super::rpc::Channel;
 use super::select::{First, race};
+use super::spreading::{self, Kind, SpreadingClient};
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
+use crate::checkers::invariants::control::control;
 use crate::describe;
 use crate::isolation::lock;
+use crate::plan::{MS, SECOND};
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::kv::mvcc::is_read_only;
 use quorate::kv::types::Command;
+use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_engine::types::limits::request_timeout_ms;
 use quorate_raft::types::prng::Prng;
 use std::sync::{Arc, Mutex};
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// One in this many responses is dropped, if the plan enables `LostAnswer`.
 const LOST_ANSWER_ONE_IN: u64 = 60;
+/// One in this many unary calls of a varied session goes through the JSON gateway.
+const GATEWAY_ONE_IN: u64 = 24;
 
 /// One user's connections to the members.
 pub struct Session {
     world: Arc<World>,
     user: &'static str,
     rng: Arc<Mutex<Prng>>,
+    /// Whether each call draws its own `Manner`.
+    is_varied: bool,
+    /// If it is set, it chooses the members, and repeats calls.
+    spreading: Option<SpreadingClient>,
+}
+
+/// How one call is made.
+struct Manner {
+    /// The timeout that the member is told, if any.
+    timeout_us: Option<u64>,
+    /// The time after which the client cancels the call.
+    patience_us: u64,
+    requires_leader: bool,
+    uses_gateway: bool,
 }
 
 impl Session {
+    /// Creates a session whose calls go to the given member, once, and have the plan's timeout.
     pub fn new(world: Arc<World>, user: &'static str, purpose: &str) -> Session {
         let rng = Arc::new(Mutex::new(world.plan.stream(purpose)));
-        Session { world, user, rng }
+        Session { world, user, rng, is_varied: false, spreading: None }
+    }
+
+    /// Creates a session whose calls differ in their deadlines, headers and protocols. In some runs it has
+    /// all endpoints, and then ignores the member that a caller names.
+    pub fn varied(world: Arc<World>, user: &'static str, purpose: &str) -> Session {
+        let spreading =
+            spreading::is_used(&world.plan).then(|| SpreadingClient::new(world.clone(), purpose));
+        Session { is_varied: true, spreading, ..Session::new(world, user, purpose) }
     }
 
     pub fn draw(&self, below: u64) -> u64 {
@@ -46,6 +77,123 @@ impl Session {
         Channel::new(self.world.clone(), host, self.rng.clone()).for_user(keyspace, self.user)
     }
 
+    /// Returns a channel to any member, on which to open a stream.
+    pub async fn stream_channel(&self, keyspace: &Keyspace) -> Channel {
+        match &self.spreading {
+            Some(client) => client.next_channel().await.for_user(keyspace, self.user),
+            None => self.channel(keyspace, self.any_host()),
+        }
+    }
+
+    /// Makes a call that is not part of the history. The caller must enforce a timeout.
+    pub async fn send<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        (keyspace, host): (&Keyspace, usize),
+        kind: Kind,
+        mut attempt: impl FnMut(Channel) -> F,
+    ) -> Result<T, Status> {
+        match &self.spreading {
+            Some(client) => {
+                client.call(kind, |channel| attempt(channel.for_user(keyspace, self.user))).await
+            }
+            None => attempt(self.channel(keyspace, host).reporting_unprocessed()).await,
+        }
+    }
+
+    fn draw_manner(&self, call: &Call) -> Manner {
+        let plan = &self.world.plan;
+        if !self.is_varied {
+            let patience_us = plan.timeout_us;
+            return Manner {
+                timeout_us: None,
+                patience_us,
+                requires_leader: false,
+                uses_gateway: false,
+            };
+        }
+
+        // A short time ends the call at any of its steps, and a long one outlasts the member's timeout.
+        let short_us = || self.draw(self.world.round_trips_us(self.draw(5)));
+        let request_timeout_us = request_timeout_ms(plan.election_us() / MS) * MS;
+        let timeout_us = match self.draw(16) {
+            0 => short_us(),
+            1 | 2 => request_timeout_us + SECOND,
+            _ => plan.timeout_us / 2 + self.draw(plan.timeout_us),
+        };
+        let patience_us = match self.draw(16) {
+            0 => short_us(),
+            // The client's timer is late, so that the member's error arrives first.
+            1..=4 => timeout_us + 10 * MS,
+            _ => timeout_us,
+        };
+
+        let is_unary = !matches!(call, Call::KeepAlive(_));
+        let uses_gateway = is_unary && self.draw(GATEWAY_ONE_IN) == 0;
+        Manner {
+            timeout_us: (self.draw(4) > 0).then_some(timeout_us),
+            patience_us,
+            requires_leader: self.draw(4) == 0,
+            uses_gateway,
+        }
+    }
+
+    /// Makes the attempts at a call. Returns the last one's member and outcome, or `None` if the client
+    /// cancels the call.
+    async fn attempt(
+        &self,
+        (keyspace, mut host): (&Keyspace, usize),
+        sent: &Sent,
+    ) -> Option<(usize, Result<Response, Status>)> {
+        let (world, recorder) = (&self.world, &self.world.recorder);
+        let manner = self.draw_manner(&sent.call);
+        let began_us = recorder.now_us();
+        let mut is_repeated = false;
+
+        let target = (keyspace, host);
+        let kind = if matches!(sent.call, Call::Write(_)) { Kind::Write } else { Kind::Read };
+        let attempts = self.send(target, kind, |mut channel| {
+            if std::mem::replace(&mut is_repeated, true) {
+                recorder.check(lock(&world.checker).history.repeat(sent.id));
+            }
+            host = channel.host();
+            recorder.event(0xc0, sent.id, &[host as u8]);
+            recorder.note(|| {
+                let (group, name) = (sent.group, &keyspace.name);
+                let call = describe::call(&sent.call);
+                format!(
+                    "group {group}: call {} of {} to {host} in {name}: {call}",
+                    sent.id, sent.user
+                )
+            });
+
+            if let Some(timeout_us) = manner.timeout_us {
+                channel =
+                    channel.with_timeout(timeout_us.saturating_sub(recorder.now_us() - began_us));
+            }
+            if manner.requires_leader {
+                channel = channel.requiring_leader();
+            }
+            if manner.uses_gateway {
+                channel = channel.through_gateway();
+            }
+            perform(channel, sent.call.clone())
+        });
+        let First::A(result) = race(attempts, world.sleep_us(manner.patience_us)).await else {
+            return None;
+        };
+
+        if result.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
+            let took_us = recorder.now_us() - began_us;
+            recorder.check(check_deadline(
+                host,
+                manner.timeout_us,
+                took_us,
+                world.plan.drift_ppm(),
+            ));
+        }
+        Some((host, result))
+    }
+
     /// Sends `call` to `host`, and returns the checked response. A call that times out, or whose
     /// response violates an invariant, yields `Answer::Failed`.
     pub async fn call(&self, keyspace: &Keyspace, host: usize, call: Call) -> Answer {
@@ -56,17 +204,13 @@ impl Session {
         let (world, group, user) = (&self.world, keyspace.group, self.user);
         let recorder = &world.recorder;
         let id = lock(&world.checker).history.begin(recorder.now_us(), group, call.clone());
-        recorder.event(0xc0, id, &[host as u8]);
-        recorder.note(|| {
-            let (name, call) = (&keyspace.name, describe::call(&call));
-            format!("group {group}: call {id} of {user} to {host} in {name}: {call}")
-        });
+        let sent = Sent { id, group, user, call };
+
         let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostReply);
-        let request = perform(self.channel(keyspace, host), call.clone());
-        let result = match race(request, world.sleep_us(world.plan.timeout_us)).await {
-            First::A(result) if !is_lost => result,
+        let (host, result) = match self.attempt((keyspace, host), &sent).await {
+            Some(outcome) if !is_lost => outcome,
             outcome => {
-                if matches!(outcome, First::A(Ok(_))) {
+                if matches!(outcome, Some((_, Ok(_)))) {
                     recorder.fired(Fault::LostReply);
                     recorder.mattered(Fault::LostReply);
                 }
@@ -74,8 +218,8 @@ impl Session {
                 return lock(&world.checker).abandon_call(id);
             }
         };
-        let (now_us, sent) = (recorder.now_us(), Sent { id, group, user, call });
 
+        let now_us = recorder.now_us();
         let answer = match &result {
             Ok(response) => {
                 recorder.event(0xc1, id, format!("{response:?}").as_bytes());
@@ -122,6 +266,25 @@ impl Session {
             }
         }
     }
+}
+
+/// Checks a call that a member has ended after `took_us` because its deadline had passed.
+fn check_deadline(host: usize, timeout_us: Option<u64>, took_us: u64, drift_ppm: u64) -> Checked {
+    let measured_us_max = took_us + (took_us * drift_ppm).div_ceil(1_000_000);
+    ensure!(
+        timeout_us.is_some_and(|timeout_us| measured_us_max >= timeout_us),
+        "deadline-early",
+        "member {host} reported an exceeded deadline after {took_us} µs, but the call's timeout is \
+         {timeout_us:?} µs"
+    );
+    Ok(())
+}
+
+/// Checker self-test.
+pub fn self_check() {
+    control("deadline-early", |corrupt| {
+        check_deadline(0, Some(100), if corrupt { 98 } else { 99 }, 10_000)
+    });
 }
 
 /// Sends `call` as the corresponding RPC.

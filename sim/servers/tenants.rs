@@ -42,6 +42,8 @@ pub const TENANTS: u64 = 2;
 /// A key that every write puts, so that its version is the number of writes to the keyspace.
 const COUNT: &str = "count";
 const KEYS: usize = 4;
+/// More revisions than a tenant writes.
+const HISTORY_REVISIONS: u64 = 1_000_000;
 const ROOT: &str = "root";
 
 /// A key, its value and its mod revision.
@@ -150,7 +152,15 @@ impl Tenant {
             let create = create.clone();
             Box::pin(async { KeyspacesClient::new(channel).create(create).await })
         };
-        self.retry("is created", send).await.into_inner()
+        let created = self.retry("is created", send).await.into_inner();
+
+        // The tenant checks its whole history, so its own retention must override the members' flags.
+        if self.world.plan.on(Fault::Settings) {
+            let history_revisions = Some(HISTORY_REVISIONS);
+            let limits = Some(own::KeyspaceLimits { history_revisions, ..Default::default() });
+            self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
+        }
+        created
     }
 
     /// Checks that a random member lists the keyspace in `phase`, if it answers at all.

@@ -1,13 +1,9 @@
-//! Two scenarios about how long a member waits, each with a cluster of its own and no nemesis.
+//! A scenario about how long a member waits, with a cluster of its own and no nemesis.
 //!
-//! In the first, every round trip is slower than the engine's retry intervals, and the election
-//! timeout is set to match. The members must connect, serve each request at its first attempt, and
-//! stop cleanly. In the second, a follower is cut off while a renewal is under way, and must send
-//! its client elsewhere as soon as it would on an idle stream.
+//! Every round trip is slower than the engine's retry intervals, and the election timeout is set to
+//! match. The members must connect, serve each request at its first attempt, and stop cleanly.
 
 use super::retry::Client;
-use super::rpc::is;
-use super::select::{First, race};
 use super::world::{Role, World};
 use crate::checkers::invariants::control::control;
 use crate::plan::{MS, Plan, SECOND, pick};
@@ -21,28 +17,17 @@ use quorate_dst::{ensure, rule};
 use quorate_engine::io::Disk;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
 const LEASE: i64 = 7;
-/// Longer than either scenario.
+/// Longer than the scenario.
 const TTL_SECONDS: i64 = 3_600;
-/// A stream that requires a leader ends after three checks without one, an election timeout apart.
-/// The fourth timeout covers the way to the client.
-const LEADERLESS_ELECTIONS: u64 = 4;
 const CLEAN_SHUTDOWN_FILE: &str = "/data/member/clean-shutdown";
-
-/// Returns the plan of three members with the default timeouts.
-pub fn fast_plan(seed_plan: &Plan) -> Plan {
-    let mut plan = super::operator::plan(seed_plan);
-    plan.members = 3;
-    plan
-}
 
 /// Returns a plan with round trips of up to 2.8 s, and an election timeout of five round trips.
 pub fn slow_plan(seed_plan: &Plan) -> Plan {
-    let mut plan = fast_plan(seed_plan);
+    let mut plan = super::operator::plan(seed_plan);
+    plan.members = 3;
     let mut rng = plan.stream("slow-cluster");
     let latency_us = pick(&mut rng, &[300 * MS, 700 * MS, 1_400 * MS]);
     plan.delay.min_us = latency_us;
@@ -63,15 +48,6 @@ pub async fn run_slow(world: &Arc<World>) -> Checked {
         stop_cleanly(world, client.any_host()).await
     };
     world.run_scenario("the requests to a slow cluster", Box::pin(scenario)).await
-}
-
-pub async fn run_isolated(world: &Arc<World>) -> Checked {
-    let scenario = async {
-        let client = start(world, "isolated-client").await;
-        let follower = world.hosts().find(|host| Some(*host) != world.leader());
-        renew_while_isolated(&client, follower.expect("there are three members")).await
-    };
-    world.run_scenario("a renewal at an isolated follower", Box::pin(scenario)).await
 }
 
 /// Starts the members, grants the lease, and waits until every member serves.
@@ -126,8 +102,7 @@ async fn serve_at_first_attempt(client: &Client, host: usize) -> Checked {
 
 /// Stops a member gracefully, and checks that it has waited for its final checkpoint.
 async fn stop_cleanly(world: &World, host: usize) -> Checked {
-    let running = world.with(host, |it| it.process.as_ref().and_then(|it| it.running.clone()));
-    running.expect("the member has served").stop();
+    world.terminate(host);
     let has_exited = || world.with(host, |it| it.process.is_none());
     world.wait_for(rule!("stop-hangs"), "a slow member to exit", has_exited).await?;
 
@@ -135,44 +110,6 @@ async fn stop_cleanly(world: &World, host: usize) -> Checked {
     let is_clean = disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).expect("this disk has no faults");
     let outcome = if is_clean { Ok(()) } else { Err(Status::unknown("it was cut short")) };
     check_served("a graceful stop", host, outcome)
-}
-
-async fn renew_while_isolated(client: &Client, host: usize) -> Checked {
-    let world = &client.world;
-    let (renewals, requests) = mpsc::unbounded_channel();
-    let renew = || renewals.send(pb::LeaseKeepAliveRequest { id: LEASE });
-    let mut request = tonic::Request::new(UnboundedReceiverStream::new(requests));
-    request.metadata_mut().insert("hasleader", "true".parse().expect("it is ASCII"));
-
-    // The first renewal shows that the stream was admitted while the member had a leader.
-    let mut leases = LeaseClient::new(client.channel(host));
-    let opening = async {
-        renew().expect("the stream is open");
-        let mut responses = leases.lease_keep_alive(request).await?.into_inner();
-        responses.message().await?;
-        Ok(responses)
-    };
-    let mut responses = match client.attempt(opening).await {
-        Ok(responses) => responses,
-        Err(status) => return check_served("a renewal", host, Err(status)),
-    };
-
-    world.recorder.fired(Fault::Partition);
-    for other in world.hosts().filter(|other| *other != host) {
-        world.fabric.cut(host, other, Fault::Partition);
-        world.fabric.cut(other, host, Fault::Partition);
-    }
-    world.sleep_us(client.draw(world.plan.election_us())).await;
-    renew().expect("the stream is open");
-
-    let is_leaderless = || world.node(host).is_some_and(|node| !node.has_leader());
-    world.wait_for(rule!("no-service"), "a follower to miss its leader", is_leaderless).await?;
-    let patience = world.sleep_us(LEADERLESS_ELECTIONS * world.plan.election_us());
-    let outcome = match race(responses.message(), patience).await {
-        First::A(response) => Some(response.map(drop)),
-        First::B(()) => None,
-    };
-    check_sent_elsewhere(host, outcome)
 }
 
 fn check_served(what: &str, host: usize, outcome: Result<(), Status>) -> Checked {
@@ -184,24 +121,10 @@ fn check_served(what: &str, host: usize, outcome: Result<(), Status>) -> Checked
     Ok(())
 }
 
-/// `outcome` is `None` if the renewal is still waiting.
-fn check_sent_elsewhere(host: usize, outcome: Option<Result<(), Status>>) -> Checked {
-    ensure!(
-        matches!(&outcome, Some(Err(status)) if is(status, &ApiError::NoLeader)),
-        "waits-without-leader",
-        "member {host} has had no leader for {LEADERLESS_ELECTIONS} election timeouts, but the \
-         outcome of a renewal that requires one is {outcome:?}"
-    );
-    Ok(())
-}
-
 /// Checker self-tests.
 pub fn self_check() {
     control("gives-up-early", |corrupt| {
         let outcome = if corrupt { Err(ApiError::Timeout.into()) } else { Ok(()) };
         check_served("a read", 0, outcome)
-    });
-    control("waits-without-leader", |corrupt| {
-        check_sent_elsewhere(0, (!corrupt).then(|| Err(ApiError::NoLeader.into())))
     });
 }

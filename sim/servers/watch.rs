@@ -7,37 +7,27 @@
 //! up to its revision is missing.
 
 mod self_test;
+mod stream;
 
 pub(super) use self_test::self_check;
+pub use stream::spawn;
 
-use super::rpc::Channel;
-use super::select::{First, race};
 use super::world::{Keyspace, World};
-use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Change, Model};
 use crate::isolation::lock;
 use crate::plan::Plan;
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;
-use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::etcdserverpb::watch_create_request::FilterType;
-use quorate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::kv::types::KeyRange;
-use quorate::kv::types::auth::ROOT;
 use quorate_dst::ensure;
 use quorate_dst::kit::difference::contrast;
-use quorate_dst::kit::raft::{Checked, Violation};
+use quorate_dst::kit::raft::Violation;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 
-/// Idle time after which a watcher requests progress. It abandons the stream after `SILENCE_MAX`
-/// such requests in a row.
-const PROGRESS_REQUEST_US: u64 = 700_000;
-const SILENCE_MAX: u32 = 5;
-const RETRY_US: u64 = 100_000;
+/// A stream's further watchers each watch one cold key, so that many of them cost little.
+const WIDE_WATCHERS_MAX: usize = 4;
 
 /// One watcher's parameters and progress.
 #[derive(Default)]
@@ -55,9 +45,13 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    pub fn new(plan: &Plan, number: usize) -> Arc<Watcher> {
-        let mut rng = plan.stream(&format!("watcher-{number}"));
+    /// Creates the watcher at `position` in the stream of `client`.
+    fn new(plan: &Plan, client: usize, position: usize) -> Arc<Watcher> {
+        let mut rng = plan.stream(&format!("watcher-{client}-{position}"));
         let range = match rng.below(4) {
+            _ if position >= WIDE_WATCHERS_MAX => {
+                KeyRange::single(plan.key(false, rng.below(plan.cold_keys)))
+            }
             0 => KeyRange::single("hot/0"),
             1 => KeyRange::new("hot/", "hot0"),
             2 => KeyRange::new("cold/", vec![0]),
@@ -92,96 +86,20 @@ impl Watcher {
         }
     }
 
-    /// Watches until the run ends, picking a random member for each new stream.
-    pub async fn run(self: Arc<Watcher>, world: Arc<World>, number: usize) {
-        let mut rng = world.plan.stream(&format!("watcher-moves-{number}"));
-        let delays = world.plan.stream(&format!("watcher-line-{number}"));
-        let delays = Arc::new(Mutex::new(delays));
-        // The self-test of the `watch-silent` invariant skips this loop. The watchers then receive
-        // nothing, which the final checks must report.
-        while !world.recorder.is_broken() && !is_corrupted("watch-silent") {
-            let host = rng.below(world.plan.members as u64) as usize;
-            if let Some(keyspace) = world.keyspace() {
-                self.follow(&world, &keyspace);
-                let channel =
-                    Channel::new(world.clone(), host, delays.clone()).for_user(&keyspace, ROOT);
-                let checked = self.stream(&world, &keyspace, host, channel, number).await;
-                world.recorder.check(checked);
-            }
-            world.sleep_us(RETRY_US).await;
-        }
-    }
-
-    /// Opens one watch stream, and checks its messages until it ends.
-    async fn stream(
-        &self,
-        world: &Arc<World>,
-        keyspace: &Keyspace,
-        host: usize,
-        channel: Channel,
-        number: usize,
-    ) -> Checked {
-        let (requests, stream) = mpsc::channel(4);
+    /// Returns the request that starts or resumes this watcher.
+    fn request(&self, watch_id: i64) -> pb::WatchCreateRequest {
         let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];
-        let start = self.done();
-        let create = pb::WatchCreateRequest {
+        let done = self.done();
+        pb::WatchCreateRequest {
             key: self.range.key.clone(),
             range_end: self.range.end.clone(),
-            start_revision: if start == 0 { 0 } else { start + 1 },
+            start_revision: if done == 0 { 0 } else { done + 1 },
             progress_notify: true,
             filters: filters.iter().filter(|f| f.0).map(|f| f.1 as i32).collect(),
             prev_kv: self.prev_kv,
             fragment: self.fragment,
-            watch_id: 0,
-        };
-        let request = |union| pb::WatchRequest { request_union: Some(union) };
-        let _ = requests.send(request(RequestUnion::CreateRequest(create))).await;
-        let mut client = WatchClient::new(channel.clone());
-        let opened = client.watch(ReceiverStream::new(stream));
-        let mut answers: Streaming<pb::WatchResponse> =
-            match race(opened, world.sleep_us(world.plan.timeout_us)).await {
-                First::A(Ok(answers)) => answers.into_inner(),
-                _ => return Ok(()),
-            };
-        let mut silent = 0;
-        let mut pending: Vec<pb::WatchResponse> = Vec::new();
-        while world.keyspace().as_ref() == Some(keyspace) {
-            let response = match race(answers.message(), world.sleep_us(PROGRESS_REQUEST_US)).await
-            {
-                First::A(Ok(Some(response))) => response,
-                First::A(_) => return Ok(()),
-                First::B(()) => {
-                    silent += 1;
-                    if silent > SILENCE_MAX {
-                        return Ok(());
-                    }
-                    let progress = pb::WatchProgressRequest {};
-                    let _ = requests.try_send(request(RequestUnion::ProgressRequest(progress)));
-                    continue;
-                }
-            };
-            silent = 0;
-            world.recorder.event(0xe0, number as u64, format!("{response:?}").as_bytes());
-            world.recorder.note(|| format!("watcher {number} at {host}: {response:?}"));
-            if response.fragment {
-                pending.push(response);
-                continue;
-            }
-            let mut whole = response;
-            if !pending.is_empty() {
-                let mut events: Vec<_> = pending.drain(..).flat_map(|part| part.events).collect();
-                events.append(&mut whole.events);
-                whole.events = events;
-            }
-            if whole.canceled && whole.compact_revision == 0 {
-                channel.forget_token();
-            }
-            let checker = lock(&world.checker);
-            if !self.check_against_model(checker.history.model(keyspace.group), host, &whole)? {
-                break;
-            }
+            watch_id,
         }
-        Ok(())
     }
 
     /// Checks one message against the model. Returns false if the watch was cancelled.

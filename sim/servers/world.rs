@@ -1,6 +1,7 @@
 //! A cluster of whole servers: its machines and their processes. `launch` starts the processes.
 
 use super::checker::Checker;
+use super::connections::Pool;
 use super::log_capture::LogCounts;
 use super::net::Fabric;
 use super::process::SimProcess;
@@ -17,9 +18,11 @@ use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Transfers;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::io::{BoxFuture, Io, MemDisk};
+use quorate_engine::tls::AcceptedConnection;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use tokio::sync::{SetOnce, mpsc};
 
 /// The kind of process that runs on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +49,19 @@ pub struct Process {
     pub sim_process: Arc<SimProcess>,
     pub role: Role,
     pub running: Option<Arc<Running>>,
+    /// The services for requests without a connection.
     pub front: Option<Front>,
+    /// Takes new client connections. The member closes it when it begins to stop.
+    pub client_port: Option<mpsc::Sender<AcceptedConnection>>,
+    /// Stands for SIGTERM.
+    pub stop_signal: Arc<SetOnce<()>>,
+}
+
+impl Process {
+    pub fn new(sim_process: Arc<SimProcess>, role: Role) -> Process {
+        let stop_signal = Arc::default();
+        Process { sim_process, role, running: None, front: None, client_port: None, stop_signal }
+    }
 }
 
 /// An application of the engine, which the machines run instead of the server.
@@ -119,6 +134,9 @@ pub struct World {
     pub plan: Plan,
     pub recorder: Arc<Recorder>,
     pub fabric: Arc<Fabric>,
+    /// Whether clients use real connections. Otherwise they call the members' services directly.
+    pub has_connections: bool,
+    pub connections: Pool,
     pub checker: Mutex<Checker>,
     pub log_counts: Arc<LogCounts>,
     machines: Mutex<Vec<Machine>>,
@@ -167,6 +185,8 @@ impl World {
         }
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
+            has_connections: super::plan::has_connections(&plan),
+            connections: Pool::default(),
             checker: Mutex::new(checker),
             log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),
@@ -241,6 +261,20 @@ impl World {
             let process = machine.process.as_ref()?;
             Some((process.front.clone()?, process.sim_process.clone()))
         })
+    }
+
+    /// Returns the client port of `host`, if it is open.
+    pub fn client_port(&self, host: usize) -> Option<mpsc::Sender<AcceptedConnection>> {
+        let port = self.with(host, |machine| machine.process.as_ref()?.client_port.clone());
+        port.filter(|port| !port.is_closed())
+    }
+
+    /// Asks the process on `host` to stop gracefully, as SIGTERM does.
+    pub fn terminate(&self, host: usize) {
+        self.with(host, |machine| {
+            machine.stopping = true;
+            machine.process.iter().for_each(|process| _ = process.stop_signal.set(()));
+        });
     }
 
     /// Returns the member's `NodeHandle`, for inspecting state that clients cannot see.

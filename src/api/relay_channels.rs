@@ -3,12 +3,14 @@
 //!
 //! If a tunnel fails, the error asks for a retry only if the request's body has not left this member.
 
+use crate::api::connection::runtime::{HyperTimer, Spawner};
 use crate::member::NodeHandle;
 use bytes::Bytes;
+use http::uri::{Authority, Scheme};
 use http::{Request, Response, Uri};
 use http_body::Frame;
+use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
-use quorate_engine::transport::Tunnel;
 use quorate_kv::types::{ApiError, NodeId};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,7 +20,6 @@ use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
-use tonic::transport::Endpoint;
 
 /// HTTP/2 connection window of a tunnel between two members, set to the largest allowed value. Many
 /// clients share a tunnel. One that stops reading fills only its own small stream window, so it
@@ -64,26 +65,6 @@ impl RelayChannel {
                 }
             })
         }))
-    }
-
-    /// Creates a channel through a tunnel to `member`. The tunnel is opened on first use, and
-    /// reopened after it closes.
-    fn by_tunnel(node: &NodeHandle, member: NodeId) -> RelayChannel {
-        let ping_interval = PING_ELECTION_TIMEOUTS * node.election_timeout();
-        let endpoint = Endpoint::from_static("http://member")
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_keep_alive_interval(ping_interval)
-            .keep_alive_timeout(ping_interval)
-            .keep_alive_while_idle(true)
-            // h2 closes the connection if a header list is too large or too many streams are reset.
-            // That would affect every client that shares the tunnel, so lift both limits. Headers
-            // can be large because an error message may quote a large request.
-            .http2_max_header_list_size(u32::MAX / 8)
-            .http2_max_local_error_reset_streams(None);
-        RelayChannel::by(
-            endpoint.connect_with_connector_lazy(TunnelConnector { node: node.clone(), member }),
-        )
     }
 }
 
@@ -142,15 +123,24 @@ pub struct Relay {
 
 impl Default for Relay {
     fn default() -> Relay {
-        Relay::new(Box::new(RelayChannel::by_tunnel))
+        Relay::with_spawner(Spawner::on_current_runtime())
     }
 }
 
 impl Relay {
-    /// Creates a relay that opens its channels with `open`. The simulator supplies its own, because
-    /// it has no HTTP/2.
+    /// Creates a relay that opens its channels with `open`.
     pub fn new(open: Box<OpenChannel>) -> Relay {
         Relay { channels: Mutex::default(), open }
+    }
+
+    /// Creates a relay whose channels use tunnels, and run their connections with `spawner`.
+    #[doc(hidden)]
+    pub fn with_spawner(spawner: Spawner) -> Relay {
+        Relay::new(Box::new(move |node, member| {
+            let state = Arc::new(tokio::sync::Mutex::new(TunnelState::Closed));
+            let spawner = spawner.clone();
+            RelayChannel::by(TunnelChannel { node: node.clone(), member, spawner, state })
+        }))
     }
 
     pub fn to(&self, node: &NodeHandle, member: NodeId) -> RelayChannel {
@@ -159,26 +149,96 @@ impl Relay {
     }
 }
 
-struct TunnelConnector {
+/// A channel through a tunnel to `member`. The tunnel is opened on first use, and reopened after it
+/// closes.
+#[derive(Clone)]
+struct TunnelChannel {
     node: NodeHandle,
     member: NodeId,
+    spawner: Spawner,
+    state: Arc<tokio::sync::Mutex<TunnelState>>,
 }
 
-impl Service<Uri> for TunnelConnector {
-    type Response = TokioIo<Tunnel>;
+enum TunnelState {
+    Closed,
+    /// The attempt is kept here, so that it outlasts a request that is cancelled. Otherwise a tunnel
+    /// that takes longer to open than its clients wait would never open.
+    Opening(BoxFuture<SendRequest<Body>, Status>),
+    Open(SendRequest<Body>),
+}
+
+impl TunnelChannel {
+    /// Returns the tunnel's connection. Makes at most one attempt to open it.
+    async fn connection(&self) -> Result<SendRequest<Body>, Status> {
+        let mut state = self.state.lock().await;
+        loop {
+            match &mut *state {
+                TunnelState::Open(sender) if !sender.is_closed() => return Ok(sender.clone()),
+                TunnelState::Open(_) | TunnelState::Closed => {
+                    let opening = open_tunnel(self.node.clone(), self.member, self.spawner.clone());
+                    *state = TunnelState::Opening(Box::pin(opening));
+                }
+                TunnelState::Opening(opening) => {
+                    let opened = opening.await;
+                    *state = opened.clone().map_or(TunnelState::Closed, TunnelState::Open);
+                    return opened;
+                }
+            }
+        }
+    }
+}
+
+impl Service<Request<Body>> for TunnelChannel {
+    type Response = Response<Body>;
     type Error = Status;
-    type Future = BoxFuture<Self::Response, Status>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let node = self.node.clone();
-        let member = self.member;
+
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        let channel = self.clone();
         Box::pin(async move {
-            node.connect_tunnel(member).await.map(TokioIo::new).ok_or_else(unreachable_status)
+            let mut uri = request.uri().clone().into_parts();
+            uri.scheme = Some(Scheme::HTTP);
+            uri.authority = Some(Authority::from_static("member"));
+            *request.uri_mut() = Uri::from_parts(uri).map_err(|_| unreachable_status())?;
+
+            let response = channel.connection().await?.send_request(request).await;
+            Ok(response.map_err(|_| connection_lost_status())?.map(Body::new))
         })
     }
+}
+
+/// Opens a tunnel to `member`, and starts an HTTP/2 connection in it.
+async fn open_tunnel(
+    node: NodeHandle,
+    member: NodeId,
+    spawner: Spawner,
+) -> Result<SendRequest<Body>, Status> {
+    let tunnel = node.connect_tunnel(member).await.ok_or_else(unreachable_status)?;
+
+    let ping_interval = PING_ELECTION_TIMEOUTS * node.election_timeout();
+    let mut builder = Builder::new(spawner.clone());
+    builder
+        .timer(HyperTimer::new(node.clock().clone()))
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .keep_alive_interval(ping_interval)
+        .keep_alive_timeout(ping_interval)
+        .keep_alive_while_idle(true)
+        // h2 closes the connection if a header list is too large or too many streams are reset.
+        // That would affect every client that shares the tunnel, so lift both limits. Headers
+        // can be large because an error message may quote a large request.
+        .max_header_list_size(u32::MAX / 8)
+        .max_local_error_reset_streams(None);
+
+    let started = builder.handshake(TokioIo::new(tunnel)).await;
+    let (sender, connection) = started.map_err(|_| unreachable_status())?;
+    // The requests report the connection's errors.
+    spawner.spawn(async move { drop(connection.await) });
+    Ok(sender)
 }
 
 /// Returns the error for a request that has had no effect, because it was not forwarded.

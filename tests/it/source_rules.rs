@@ -205,13 +205,11 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
             "tokio::runtime",
             "std::net",
             "std::thread",
-            "Instant",
         ],
     ),
-    ("src/api/connection/half_close.rs", &["tokio::time"]),
-    ("src/api/connection/lingering.rs", &["tokio::time"]),
-    ("src/api/connection/scheduler.rs", &["tokio::time", "tokio::task", "Instant"]),
-    ("src/api/connection/whole_lines.rs", &["tokio::time", "Instant"]),
+    // hyper's timers are expressed in this type.
+    ("src/api/connection/runtime.rs", &["Instant"]),
+    ("src/api/connection/scheduler.rs", &["tokio::task", "Instant"]),
     // This file reads process statistics from /proc, which a simulated disk cannot provide.
     ("src/api/monitoring/metrics.rs", &["std::fs"]),
 ];

@@ -5,11 +5,9 @@
 use super::config::Config;
 use quorate::api::connection::server;
 use quorate::api::connection::server::{Endpoint, OpenPort, ServerOptions, Serves};
-use quorate_engine::io::sockets::SocketOptions;
 use quorate_engine::tls::{AcceptedConnection, PeerNet, Port, TlsContext, TlsOptions, net};
 use quorate_engine::types::url::{Url, without_zone};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// The member's bound peer and client listeners.
@@ -28,7 +26,6 @@ pub struct ClientPorts {
 
 impl Listeners {
     pub fn open(config: &Config) -> Result<Listeners, String> {
-        let socket = SocketOptions { reuse_port: config.reuse_port };
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
         // Warn about plaintext URLs if TLS is configured. Skip the metrics URLs, where plaintext is
@@ -43,13 +40,7 @@ impl Listeners {
                 .any(|url| url.scheme().is_secure())
                 .then(|| tls_config(config, &config.client_tls, Port::Clients, &urls))
                 .transpose()?,
-            socket,
-            streams_max: config.concurrent_streams_max,
-            keepalive_interval: match config.keepalive.interval_ms {
-                0 => None,
-                ms => Some(Duration::from_millis(ms)),
-            },
-            keepalive_timeout: Duration::from_millis(config.keepalive.timeout_ms),
+            ..super::server_options(config)
         };
         let open = server::open(&clients, &options).map_err(|error| {
             format!(
@@ -61,7 +52,7 @@ impl Listeners {
         let (http_channel, peer_http) = net::http_channel();
         let peers = peer_net(config, http_channel)?;
         for url in &config.listen_peer_urls {
-            peers.bind(&url.address(), socket).map_err(|error| {
+            peers.bind(&url.address(), options.socket).map_err(|error| {
                 format!(
                     "cannot listen at {url}: {error}; change --listen-peer-urls, or stop the \
                      process that uses the address"

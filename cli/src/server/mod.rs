@@ -15,7 +15,10 @@ mod log_queue;
 pub(crate) mod log_rotation;
 pub mod logging;
 pub(crate) mod memory_limit;
+mod os_process;
 pub(crate) mod reverse_dns;
+#[doc(hidden)]
+pub mod serving;
 mod source_dialer;
 pub(crate) mod systemd;
 
@@ -24,28 +27,22 @@ pub use failure::Failure;
 use super::common::progress::Progress;
 use config::{Config, Extras};
 use failure::{Files, Stopped};
-use listeners::{ClientPorts, Listeners};
+use listeners::Listeners;
 use memory_limit::Memory;
+use os_process::OsProcess;
 use quorate::api::admission::tokens::AuthOptions;
-use quorate::api::dispatch::http_endpoints::HttpOptions;
-use quorate::api::dispatch::{Front, Setup};
-use quorate::api::monitoring::traces::Tracer;
-use quorate::api::routing::keyspace_selection::Naming;
-use quorate::api::rpc_table::Counters;
+use quorate::api::connection::server::ServerOptions;
 use quorate::kv::BootConfig;
-use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{ClusterId, Incarnation, NodeId, limits};
 use quorate::member::handle::RequestLimits;
 use quorate::member::start::StartConfig;
-use quorate::member::{NodeHandle, Running, start};
 use quorate::startup;
 use quorate::startup::{Action, Options, Plan};
 use quorate::telemetry::logger::SlowThresholds;
 use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::io::{
-    BoxFuture, Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend,
-};
+use quorate_engine::io::sockets::SocketOptions;
+use quorate_engine::io::{BoxFuture, Io, UnsyncedDisk, biased_select, descriptors, tokio_backend};
 use quorate_engine::multiraft::host::TrimPolicy;
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_engine::types::url::Url;
@@ -53,10 +50,7 @@ use quorate_storage::btree::StoreOptions;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
-/// Interval between checks of whether the member is ready. It limits no wait.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 /// How often the remaining TTL of a long-lived lease is checkpointed. The interval is 5 minutes, as
@@ -164,16 +158,14 @@ async fn run(
     let started = startup::start(io, startup_options(config)).await;
     drop(progress);
     let running = started?;
-    running.handle.configure_site(extras.leader_priority, extras.learner_serves_clients);
     // Install the signal handlers only after startup, so that a signal during startup simply kills
     // the process.
     let stop = restart.take().map_or_else(stop_signal, Ok)?;
     let next_stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let outcome = serve_clients(config, options, listeners.clients, &running, io, stop).await;
-    // Shut down gracefully, even if serving failed.
-    let ended = start::close(&running, &*io.clock).await;
-    outcome?;
+    let process = OsProcess { config, ports: Some(listeners.clients) };
+    let ended =
+        serving::serve_and_close((config, extras), options, &running, io, process, stop).await?;
     if probation::is_superseded(&*io.disk, &config.data_dir)
         && matches!(ended, ExitReason::IncarnationRefused)
     {
@@ -231,99 +223,6 @@ async fn run(
     Err(Stopped { failure: Failure { text, is_final }, files })
 }
 
-/// Serves clients until a stop signal arrives or the member stops by itself.
-async fn serve_clients(
-    config: &Config,
-    options: AuthOptions,
-    ports: ClientPorts,
-    running: &Running,
-    io: &Io,
-    stop: impl Future<Output = ()>,
-) -> Result<(), String> {
-    let handle = running.handle.clone();
-    let mut scrub = quorate_engine::repair::ScrubConfig::default();
-    scrub.interval_ms = config.scrub_interval_ms;
-    scrub.bytes_per_second = config.scrub_bytes_per_second;
-    handle.configure_scrub(scrub);
-    let mut stop = std::pin::pin!(stop);
-    if config.initial_corrupt_check {
-        biased_select! {
-            () = &mut stop => return Ok(()),
-            checked = check_for_corruption(config, &handle, io) => checked?,
-        }
-    }
-    quorate::migration::start(&handle, Arc::new(source_dialer::SourceDialer));
-    let shards = Counters::shards(config.client_threads);
-    let buffer_bytes = Memory::of_this_process().client_buffer_bytes(config.client_threads);
-    shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
-    if config.metrics_extensive {
-        shards.iter().for_each(|shard| shard.time());
-    }
-    let options = Arc::new(options);
-    let http = Arc::new(HttpOptions {
-        gateway: config.grpc_gateway,
-        console: config.console,
-        origins: config.cors.clone(),
-        hosts: config.host_whitelist.clone(),
-        json_streams: (config.concurrent_streams_max < u32::MAX)
-            .then(|| Arc::new(Semaphore::new(config.concurrent_streams_max as usize))),
-    });
-    let traces = config.traces.clone().map(|traces| Tracer::start(traces, io)).transpose()?;
-    let ClientPorts { open, options: server_options, peer_http } = ports;
-    let naming = Arc::new(Naming { domain: config.keyspace_domain.clone() });
-    let mut server = Front::serve(open, peer_http, &server_options, &shards, &|counters| {
-        let (http, naming, traces) = (http.clone(), naming.clone(), traces.clone());
-        let setup = Setup::new(options.clone(), counters, shards.clone());
-        Front::new(&handle, Setup { http, naming, traces, ..setup })
-    })
-    .map_err(|error| format!("cannot serve clients: {error}"))?;
-    let resizing =
-        memory_limit::follow(&handle, &shards, config.cache_bytes, config.request_bytes_max);
-    let ready = async {
-        while !is_ready(&handle) {
-            io.clock.sleep_until(io.clock.now() + READY_POLL_INTERVAL).await;
-        }
-        for address in server.addresses() {
-            tracing::info!(%address, "ready to serve client requests");
-        }
-        for url in config.listen_client_urls.iter().filter(|url| url.scheme().is_unix()) {
-            tracing::info!(address = url.host(), "ready to serve client requests");
-        }
-        systemd::ready().await;
-        let defragmented = defragment_at_start(handle.clone(), config.defrag_threshold_bytes);
-        io.tasks.spawn("defragment", TaskKind::Shared, Box::pin(defragmented));
-        systemd::run_watchdog(&handle, io).await;
-    };
-    biased_select! {
-        () = &mut stop => {},
-        () = handle.stopping() => {},
-        () = ready => {},
-        () = resizing => {},
-    }
-    systemd::stopping();
-    lifecycle_log::closing(config);
-    running.drain_and_stop(server.drain()).await;
-    server.stop().await;
-    Ok(())
-}
-
-/// Defragments the store if it has at least `threshold_bytes` of free space. A threshold of 0
-/// disables this.
-async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
-    if threshold_bytes == 0 {
-        return;
-    }
-    let now = handle.status();
-    let free_bytes = now.db_bytes.saturating_sub(now.db_bytes_in_use);
-    if free_bytes < threshold_bytes {
-        tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
-        return;
-    }
-    // Ignore the result: the defragmentation logs its own success or failure. It ends without an
-    // outcome only if the member is stopping.
-    let _ = handle.defragment().await;
-}
-
 /// Returns a future that completes on the first SIGTERM or SIGINT after this call, even if the
 /// signal arrives before the future is polled.
 fn stop_signal() -> Result<BoxFuture<()>, String> {
@@ -340,46 +239,6 @@ fn stop_signal() -> Result<BoxFuture<()>, String> {
 fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
     crate::signals::signal(kind)
         .map_err(|error| format!("cannot install a signal handler: {error}"))
-}
-
-/// Runs the corruption check at startup. First waits until the member is ready, but no longer than
-/// the request timeout. Then waits for one election timeout, during which the leader compares the
-/// members' data hashes. Fails if this member has a CORRUPT alarm after that.
-async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
-    let id = node.member_id();
-    tracing::info!("local-member-id" = %id, "starting initial corruption check");
-    let election = Duration::from_millis(config.election_ms);
-    let clock = &io.clock;
-    let deadline = clock.now()
-        + Duration::from_millis(quorate_engine::types::limits::request_timeout_ms(
-            config.election_ms,
-        ));
-    while !is_ready(node) && clock.now() < deadline {
-        clock.sleep_until(clock.now() + READY_POLL_INTERVAL).await;
-    }
-    clock.sleep_until(clock.now() + election).await;
-    let view = node.view();
-    let alarms = view.alarms(Some(AlarmKind::Corrupt));
-    if alarms.iter().any(|(member, _)| *member == id) {
-        return Err(format!(
-            "{:016x} found data inconsistency with peers: remove the member, add it again, and \
-             start it with an empty data directory and --initial-cluster-state existing",
-            id.0
-        ));
-    }
-    tracing::info!("local-member-id" = %id, "initial corruption checking passed; no corruption");
-    Ok(())
-}
-
-/// Returns whether the member is ready to serve clients. As in etcd, it must know a leader and have
-/// registered itself in the cluster's member list. In addition, its replica must have caught up.
-fn is_ready(handle: &NodeHandle) -> bool {
-    handle.has_leader()
-        && handle.is_current()
-        && handle
-            .members()
-            .iter()
-            .any(|member| member.id == handle.member_id() && member.incarnation.is_some())
 }
 
 /// Builds the `StartConfig`, which holds the member's settings other than those for its data
@@ -407,6 +266,21 @@ pub fn start_config(config: &Config) -> StartConfig {
             request: Duration::from_millis(config.warning_request_ms),
         },
         observer: None,
+    }
+}
+
+/// Builds the options for the client ports, without TLS.
+#[doc(hidden)]
+pub fn server_options(config: &Config) -> ServerOptions {
+    ServerOptions {
+        secure: None,
+        socket: SocketOptions { reuse_port: config.reuse_port },
+        streams_max: config.concurrent_streams_max,
+        keepalive_interval: match config.keepalive.interval_ms {
+            0 => None,
+            ms => Some(Duration::from_millis(ms)),
+        },
+        keepalive_timeout: Duration::from_millis(config.keepalive.timeout_ms),
     }
 }
 

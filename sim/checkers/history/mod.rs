@@ -86,6 +86,8 @@ struct Keyspace {
     claimed: BTreeSet<Position>,
     /// Values of puts that were definitely rejected. Each value identifies one put.
     refused: BTreeSet<Bytes>,
+    /// Values of puts that were sent again because an attempt was reported as not executed.
+    repeated: BTreeSet<Bytes>,
     /// Values of committed puts.
     done: BTreeSet<Bytes>,
     floor: Floor,
@@ -201,6 +203,23 @@ impl History {
         self.next_call
     }
 
+    /// Records that the client sends the call again. A write is repeated only after an error which says
+    /// that it was not executed, so only its last attempt may reach the Raft log.
+    pub fn repeat(&mut self, call: CallId) -> Checked {
+        let Some(Open { group, call: Call::Write(command), .. }) = self.open.get(&call) else {
+            return Ok(());
+        };
+        let Some(value) = unique_value(command) else { return Ok(()) };
+        let keyspace = self.groups.get_mut(group).expect("the group is known");
+        ensure!(
+            !keyspace.done.contains(value),
+            "refused-but-done",
+            "group {group}: {command:?} was reported as safe to repeat, but is in the Raft log"
+        );
+        keyspace.repeated.insert(value.clone());
+        Ok(())
+    }
+
     /// Records that the client gave up on the call. A later response is ignored.
     pub fn abandon(&mut self, call: CallId) {
         self.open.remove(&call);
@@ -266,7 +285,13 @@ impl History {
                  log",
                 entry.index
             );
-            keyspace.done.insert(value.clone());
+            ensure!(
+                keyspace.done.insert(value.clone()) || !keyspace.repeated.contains(value),
+                "refused-but-done",
+                "group {group} index {}: {command:?} was reported as safe to repeat, but is in the \
+                 Raft log twice",
+                entry.index
+            );
         }
         keyspace.leases.check_applied(now_us, entry.index, &command)?;
         keyspace.leases.check_expiry(now_us, group, entry, &command, &keyspace.model)?;

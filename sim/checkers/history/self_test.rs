@@ -97,6 +97,21 @@ pub fn self_check() {
 }
 
 fn writes() {
+    // The first attempt at a repeated write is committed before or after the client repeats it.
+    for is_committed_early in [true, false] {
+        control("refused-but-done", |corrupt| {
+            let mut h = History::new(1, 0);
+            let call = h.begin(1, G, Call::Write(put("d")));
+            let other = proposal(1, put(if corrupt { "d" } else { "e" }));
+            if is_committed_early {
+                h.commit(2, G, &log(1), Some(other))?;
+                return h.repeat(call);
+            }
+            h.repeat(call)?;
+            h.commit(2, G, &log(1), Some(other))?;
+            h.commit(3, G, &log(2), Some(proposal(2, put("d"))))
+        });
+    }
     control("wrong-alarm", |corrupt| {
         let mut h = History::new(1, 0);
         let call = h.begin(1, G, Call::Write(put("d")));

@@ -48,6 +48,7 @@ quorate_dst::rules! {
     "lost-update": "at most one compare-and-swap succeeds on each revision of a key",
     "mutual-exclusion": "a lock has at most one holder at a time, and its fencing tokens never decrease",
     "lock-owner": "the Lock service grants a lock only to the oldest key that is waiting for it",
+    "lock-left-behind": "a `Lock` or `Campaign` that fails with `server stopped` leaves no key",
     "election-leader": "the Election service elects and reports only the oldest candidate",
     // Leases.
     "lease-early": "a lease never expires before its TTL has elapsed",
@@ -90,7 +91,9 @@ quorate_dst::rules! {
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
     "gives-up-early": "a slow cluster with a fitting election timeout serves each request at its first attempt, and its members stop cleanly",
-    "waits-without-leader": "a renewal that requires a leader ends with `no leader` soon after its member has lost the leader",
+    "waits-without-leader": "a keep-alive or watch stream that requires a leader ends three election timeouts after its member has lost the leader",
+    "held-lease-lost": "while a quorum keeps its leader, a client with all endpoints keeps its leases although one member fails or is cut off",
+    "deadline-early": "a member reports an exceeded deadline only once the call's own timeout has passed",
     // Identity.
     "second-cluster": "a wiped member that starts a cluster by itself stops once its peers reach it, keeps its writes, and joins once it is replaced",
     "original-lost": "a member that holds acknowledged writes is neither stopped nor overwritten by clones, or by wiped or reverted members",

@@ -178,8 +178,7 @@ impl Operator {
         self.check_cluster("the previous step").await?;
         self.backup.end_coverage();
         for host in self.world.hosts() {
-            let running = self.world.with(host, |it| it.process.as_ref()?.running.clone());
-            running.iter().for_each(|running| running.stop());
+            self.world.terminate(host);
             self.pause(0, 300 * MS).await;
         }
         for host in self.world.hosts() {

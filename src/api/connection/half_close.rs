@@ -5,8 +5,8 @@
 //! the input, or stops reading until it has responded. It is configured to do the latter, and this
 //! stream reads one byte ahead to notice the end of the input itself.
 
-#![allow(clippy::disallowed_methods, reason = "real connections use the real clock")]
-
+use super::runtime::sleep;
+use quorate_engine::io::{BoxFuture, Clock};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Sleep;
 
 /// The JSON routes that wait for other clients. As in etcd, the end of the input cancels them at
 /// once: a client that is gone must not acquire a lock.
@@ -61,7 +60,8 @@ pub(super) struct HalfClose<S> {
     /// How long the connection stays open without output after its input has ended.
     response_wait: Duration,
     /// Runs from the end of the input or the last write, whichever is later.
-    timeout: Option<Pin<Box<Sleep>>>,
+    timeout: Option<BoxFuture<()>>,
+    clock: Arc<dyn Clock>,
 }
 
 /// The result of reading ahead.
@@ -73,8 +73,13 @@ enum Ahead {
 }
 
 impl<S: AsyncRead + Unpin> HalfClose<S> {
-    pub(super) fn new(inner: S, request: Arc<LatestRequest>, response_wait: Duration) -> Self {
-        HalfClose { inner, request, ahead: Ahead::Nothing, response_wait, timeout: None }
+    pub(super) fn new(
+        inner: S,
+        request: Arc<LatestRequest>,
+        response_wait: Duration,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        HalfClose { inner, request, ahead: Ahead::Nothing, response_wait, timeout: None, clock }
     }
 
     /// Completes with the error that closes the connection, once the client counts as gone.
@@ -98,7 +103,7 @@ impl<S: AsyncRead + Unpin> HalfClose<S> {
         if !self.request.is_waiting.load(Relaxed) {
             let is_hashing = self.request.is_hashing.load(Relaxed);
             let wait = if is_hashing { HASHING_WAIT } else { self.response_wait };
-            let start = || Box::pin(tokio::time::sleep(wait));
+            let start = || sleep(&*self.clock, wait);
             ready!(self.timeout.get_or_insert_with(start).as_mut().poll(cx));
         }
         Poll::Ready(io::ErrorKind::ConnectionAborted.into())

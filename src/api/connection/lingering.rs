@@ -4,8 +4,8 @@
 //! resets the connection and discards what it has not sent yet. So after its last write, the server
 //! reads on until the client has closed its side too.
 
-#![allow(clippy::disallowed_methods, reason = "real connections use the real clock")]
-
+use super::runtime::sleep;
+use quorate_engine::io::{BoxFuture, Clock};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
 
 pub(super) struct Lingering<S> {
     inner: S,
@@ -22,12 +21,18 @@ pub(super) struct Lingering<S> {
     /// A client that sends nothing for this long is not reading.
     silence_max: Duration,
     /// Runs from the shutdown or the last input, whichever is later.
-    silence: Option<Pin<Box<Sleep>>>,
+    silence: Option<BoxFuture<()>>,
+    clock: Arc<dyn Clock>,
 }
 
 impl<S> Lingering<S> {
-    pub(super) fn new(inner: S, is_enabled: Arc<AtomicBool>, silence_max: Duration) -> Self {
-        Lingering { inner, is_enabled, silence_max, silence: None }
+    pub(super) fn new(
+        inner: S,
+        is_enabled: Arc<AtomicBool>,
+        silence_max: Duration,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Lingering { inner, is_enabled, silence_max, silence: None, clock }
     }
 }
 
@@ -63,13 +68,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
             return Poll::Ready(Ok(()));
         }
 
-        let silence = this.silence.get_or_insert_with(|| Box::pin(sleep(this.silence_max)));
+        let silence = this.silence.get_or_insert_with(|| sleep(&*this.clock, this.silence_max));
         loop {
             let mut bytes = [0; 1024];
             let mut input = ReadBuf::new(&mut bytes);
             match Pin::new(&mut this.inner).poll_read(cx, &mut input) {
                 Poll::Ready(Ok(())) if !input.filled().is_empty() => {
-                    silence.set(sleep(this.silence_max));
+                    *silence = sleep(&*this.clock, this.silence_max);
                 }
                 Poll::Ready(_) => return Poll::Ready(Ok(())),
                 Poll::Pending => return silence.as_mut().poll(cx).map(Ok),
@@ -82,12 +87,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
+    use quorate_engine::io::tokio_backend::TokioClock;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
     async fn a_shutdown_ends_the_output_and_waits_for_the_end_of_the_input() {
         let (mut client, server) = tokio::io::duplex(64);
-        let mut server = Lingering::new(server, Arc::new(true.into()), Duration::from_secs(3600));
+        let clock = Arc::new(TokioClock::start());
+        let mut server =
+            Lingering::new(server, Arc::new(true.into()), Duration::from_secs(3600), clock);
 
         assert!(server.shutdown().now_or_never().is_none());
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);

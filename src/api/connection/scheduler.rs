@@ -13,8 +13,9 @@
 
 use crate::member::time_slice::TIME_SLICE;
 use futures_util::task::{ArcWake, AtomicWaker, waker_ref};
-use quorate_engine::io::BoxFuture;
+use quorate_engine::io::{BoxFuture, Clock, until};
 use quorate_engine::runtime::shared::lock;
+use quorate_raft::buggify;
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -79,7 +80,7 @@ impl RunQueue {
     }
 
     /// Runs `connection` and its streams until it ends. `line` has one permit, and belongs to the thread.
-    pub async fn run(self, connection: BoxFuture<()>, line: &Semaphore) {
+    pub async fn run(self, connection: BoxFuture<()>, line: &Semaphore, clock: &dyn Clock) {
         self.push(Runnable::New(connection));
         let mut futures = Futures { queue: self, slots: Vec::new(), free: Vec::new() };
         let mut used = Duration::ZERO;
@@ -88,15 +89,23 @@ impl RunQueue {
             poll_fn(|cx| futures.poll_runnable(cx)).await;
             let mut turn = None;
             if used >= TIME_SLICE {
-                turn = tokio::time::timeout(used * WAIT_FACTOR_MAX, line.acquire()).await.ok();
+                turn = until(clock, clock.now() + used * WAIT_FACTOR_MAX, line.acquire()).await;
                 tokio::task::yield_now().await;
                 used = Duration::ZERO;
             }
             let began = Instant::now();
             let cpu_before = recent_cpu_time(began);
             used = used.saturating_sub((began - paused_at) / LIGHT_SHARE);
+
+            // Simulated time stands still while code runs, so a slice would never end by itself.
+            let mut end = began + TIME_SLICE;
+            if buggify::sometimes("connection-slice-ends", 4) {
+                end = began;
+                used = TIME_SLICE;
+            }
+
             // Tokio's own budget would end the slice after 128 operations.
-            let slice = async { futures.run_until(began + TIME_SLICE) };
+            let slice = async { futures.run_until(end) };
             if !tokio::task::unconstrained(slice).await {
                 return;
             }
@@ -192,6 +201,7 @@ impl Drop for Futures {
 mod tests {
     use super::*;
     use hyper::rt::Executor;
+    use quorate_engine::io::tokio_backend::TokioClock;
     use std::sync::atomic::AtomicUsize;
     use tokio::sync::Notify;
 
@@ -200,6 +210,7 @@ mod tests {
         static LINE: Semaphore = Semaphore::const_new(1);
         static REQUEST: Notify = Notify::const_new();
         static SLICES: AtomicUsize = AtomicUsize::new(0);
+        let clock = TokioClock::start();
         for queue in [(); 8].map(|()| RunQueue::default()) {
             let streams = queue.clone();
             let slice = || async {
@@ -213,10 +224,10 @@ mod tests {
                 (0..100).for_each(|_| streams.execute(slice()));
                 std::future::pending().await
             };
-            tokio::spawn(queue.run(Box::pin(connection), &LINE));
+            tokio::spawn(async move { queue.run(Box::pin(connection), &LINE, &clock).await });
         }
         REQUEST.notified().await;
-        RunQueue::default().run(Box::pin(async {}), &LINE).await;
+        RunQueue::default().run(Box::pin(async {}), &LINE, &clock).await;
         assert!(SLICES.load(Ordering::Relaxed) <= 40);
     }
 }

@@ -20,6 +20,7 @@ use super::counted_stream::CountedStream;
 use super::half_close::{HalfClose, LatestRequest};
 use super::lingering::Lingering;
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
+use super::runtime::{HyperTimer, Spawner, sleep};
 use super::scheduler::RunQueue;
 use super::unread_bodies::UnreadBodies;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
@@ -29,14 +30,15 @@ use crate::api::relay_channels;
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use quorate_engine::io::biased_select;
 use quorate_engine::io::descriptors::CLIENTS;
 use quorate_engine::io::sockets;
 use quorate_engine::io::sockets::{AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
 use quorate_engine::io::threads::{self, essential};
+use quorate_engine::io::tokio_backend::TokioClock;
+use quorate_engine::io::{Clock, biased_select, until};
 use quorate_engine::tls::stream::{Peekable, Stream};
 use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use quorate_engine::transport::Tunnel;
@@ -53,7 +55,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tonic::codegen::{Body, Service, StdError, http};
 
 /// Handles the requests of one client thread. The server clones the handler for each request, so
@@ -201,8 +202,9 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A running server. Dropping this value stops the server.
 #[derive(Debug)]
 pub struct Server {
-    /// Each client thread, with a receiver that resolves when the thread is about to exit.
-    threads: Vec<(JoinHandle<()>, oneshot::Receiver<()>)>,
+    /// Each client thread, with a receiver that resolves when the thread is about to exit. A simulated
+    /// thread has no handle.
+    threads: Vec<(Option<JoinHandle<()>>, oneshot::Receiver<()>)>,
     stops: Vec<Arc<Stop>>,
     addresses: Vec<SocketAddr>,
 }
@@ -220,25 +222,17 @@ impl Server {
         assert!(!shards.is_empty(), "a server needs a thread");
         let addresses = ports.iter().filter_map(|port| port.bound.tcp_address()).collect();
 
-        let mut workers = Vec::new();
-        let mut inboxes = Vec::new();
-        for _ in shards.iter() {
-            let (sender, inbox) = mpsc::channel(HANDOVER_MAX);
-            workers.push(Worker { sender, open: Arc::default() });
-            inboxes.push(inbox);
-        }
-        let stops: Vec<Arc<Stop>> = shards.iter().map(|_| Arc::default()).collect();
-        let mut server = Server { threads: Vec::new(), stops: stops.clone(), addresses };
+        let (workers, inboxes) = Worker::for_each(shards);
+        let mut server = Server { threads: Vec::new(), stops: Vec::new(), addresses };
         let mut accept = Some((ports, peer_port_http, workers.clone()));
         for (number, inbox) in inboxes.into_iter().enumerate() {
-            let client_thread = ClientThread {
-                answer: make(shards[number].clone()),
-                counters: shards[number].clone(),
-                lines: Arc::new(LineBudget::new(shards[number].buffer_bytes_max())),
-                open: workers[number].open.clone(),
-                stop: stops[number].clone(),
-                options: options.clone(),
-            };
+            let counters = &shards[number];
+            let answer = make(counters.clone());
+            let clock = Arc::new(TokioClock::start());
+            let client_thread =
+                ClientThread::new(answer, counters, &workers[number], options, clock);
+            server.stops.push(client_thread.stop.clone());
+
             // Only the first thread accepts connections.
             let accept = accept.take();
             let (ending, ended) = oneshot::channel();
@@ -247,7 +241,7 @@ impl Server {
                 // The receiver may have been dropped already.
                 let _ = ending.send(());
             })?;
-            server.threads.push((thread, ended));
+            server.threads.push((Some(thread), ended));
         }
         Ok(server)
     }
@@ -285,7 +279,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.signal_stop();
-        for (thread, _) in self.threads.drain(..) {
+        for thread in self.threads.drain(..).filter_map(|(thread, _)| thread) {
             // A panic would have aborted the process.
             let _ = thread.join();
         }
@@ -359,13 +353,24 @@ struct Worker {
     open: Arc<AtomicUsize>,
 }
 
+impl Worker {
+    /// Returns a handle and an inbox for the client thread of each shard.
+    fn for_each(shards: &[Arc<Counters>]) -> (Vec<Worker>, Vec<mpsc::Receiver<Inbound>>) {
+        let worker = |_| {
+            let (sender, inbox) = mpsc::channel(HANDOVER_MAX);
+            (Worker { sender, open: Arc::default() }, inbox)
+        };
+        shards.iter().map(worker).unzip()
+    }
+}
+
 /// A connection that is being handed to a client thread.
 enum Inbound {
     /// A newly accepted connection, from which nothing has been read.
     New(AcceptedSocket, Arc<PortConfig>),
-    /// An HTTP connection that arrived on a peer port. A client thread serves it, but its socket
-    /// stays registered with the tokio runtime that accepted it.
-    PeerPort(AcceptedConnection),
+    /// A connection that was accepted elsewhere, such as an HTTP connection on a peer port. A client
+    /// thread serves it, but its socket stays registered with the tokio runtime that accepted it.
+    Accepted(AcceptedConnection, Serves),
     Member(Tunnel),
 }
 
@@ -378,11 +383,30 @@ struct ClientThread<A> {
     open: Arc<AtomicUsize>,
     stop: Arc<Stop>,
     options: ServerOptions,
+    clock: Arc<dyn Clock>,
 }
 
 type Accepting = (Vec<OpenPort>, Option<mpsc::Receiver<AcceptedConnection>>, Vec<Worker>);
 
 impl<A: RequestHandler> ClientThread<A> {
+    fn new(
+        answer: A,
+        counters: &Arc<Counters>,
+        worker: &Worker,
+        options: &ServerOptions,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        ClientThread {
+            answer,
+            counters: counters.clone(),
+            lines: Arc::new(LineBudget::new(counters.buffer_bytes_max(), clock.clone())),
+            open: worker.open.clone(),
+            stop: Arc::default(),
+            options: options.clone(),
+            clock,
+        }
+    }
+
     fn run(self, inbox: mpsc::Receiver<Inbound>, accept: Option<Accepting>) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -407,29 +431,45 @@ impl<A: RequestHandler> ClientThread<A> {
                     accepting.spawn(essential("tunnel-listener", task));
                 }
                 if let Some(peer_port_http) = peer_port_http {
-                    let task = accept_from(peer_port_http, Inbound::PeerPort, workers);
+                    let to_inbound = |accepted| Inbound::Accepted(accepted, Serves::Strangers);
+                    let task = accept_from(peer_port_http, to_inbound, workers);
                     accepting.spawn(essential("peer-http-listener", task));
                 }
             }
-            let connections = self.serve(inbox).await;
-            // Closes the listeners, so new connections are refused.
-            drop(accepting);
-            let drained = async {
-                let mut connections = connections;
-                while connections.join_next().await.is_some() {}
-            };
-            let mut drained = pin!(drained);
-            biased_select! {
-                () = &mut drained => {},
-                _ = self.stop.cut.wait() => _ = tokio::time::timeout(CUT_DELAY, drained).await,
-            }
+            self.serve_until_stopped(inbox, accepting, Spawner::on_current_runtime()).await;
         });
     }
 
-    /// Serves incoming connections until shutdown, then returns the tasks of those still open.
-    async fn serve(&self, mut inbox: mpsc::Receiver<Inbound>) -> JoinSet<()> {
+    /// Serves the connections from `inbox` until a stop, and then waits until they have closed or must
+    /// be cut. Dropping `listeners` must close the ports.
+    async fn serve_until_stopped<L>(
+        &self,
+        inbox: mpsc::Receiver<Inbound>,
+        listeners: L,
+        spawner: Spawner,
+    ) {
+        // Nothing is sent on this channel. It closes when the last connection has dropped its sender.
+        let (open, mut all_closed) = mpsc::channel(1);
+        self.serve(inbox, spawner, open).await;
+        drop(listeners);
+
+        let mut drained = pin!(all_closed.recv());
+        biased_select! {
+            _ = &mut drained => {},
+            _ = self.stop.cut.wait() => {
+                until(&*self.clock, self.clock.now() + CUT_DELAY, drained).await;
+            },
+        }
+    }
+
+    /// Starts a task for each incoming connection, until shutdown. Each task holds a clone of `open`.
+    async fn serve(
+        &self,
+        mut inbox: mpsc::Receiver<Inbound>,
+        spawner: Spawner,
+        open: mpsc::Sender<()>,
+    ) {
         let line = Arc::new(Semaphore::new(1));
-        let mut connections = JoinSet::new();
         let mut stopped = pin!(self.stop.drain.wait());
         let mut is_stopped = false;
 
@@ -441,18 +481,23 @@ impl<A: RequestHandler> ClientThread<A> {
                     inbox.close();
                     continue;
                 },
-                _ = connections.join_next(), if !connections.is_empty() => continue,
                 arrived = inbox.recv() => arrived,
             };
             let Some(inbound) = arrived else {
                 // Nothing accepts connections any more, so only wait for the shutdown.
                 self.stop.drain.wait().await;
-                return connections;
+                return;
             };
 
-            let (queue, line) = (RunQueue::default(), line.clone());
+            let queue = RunQueue::default();
             let connection = Box::pin(self.connection(inbound, queue.clone()));
-            connections.spawn(async move { queue.run(connection, &line).await });
+            let line = line.clone();
+            let clock = self.clock.clone();
+            let open = open.clone();
+            spawner.spawn(async move {
+                queue.run(connection, &line, &*clock).await;
+                drop(open);
+            });
         }
     }
 
@@ -467,17 +512,21 @@ impl<A: RequestHandler> ClientThread<A> {
         let lines = LineJoiner::new(self.lines.clone());
         let is_relayed = matches!(inbound, Inbound::Member(_));
         let waits = Waits::of(answer.election_timeout());
-        let builder =
-            if is_relayed { tunnel_builder(&waits, queue) } else { builder(&self.options, queue) };
+        let clock = self.clock.clone();
+        let builder = if is_relayed {
+            tunnel_builder(&waits, queue, &clock)
+        } else {
+            builder(&self.options, queue, &clock)
+        };
 
         async move {
             let _guard = guard;
 
             // A stop leaves a new connection the time to send its first request.
-            let first_request_due = Instant::now() + waits.round_trips;
+            let first_request_due = clock.now() + waits.round_trips;
             let is_too_late = async {
                 stop.drain.wait().await;
-                tokio::time::sleep_until(first_request_due).await;
+                clock.sleep_until(first_request_due).await;
             };
             let (accepted, serves, keyspace) = match inbound {
                 Inbound::Member(tunnel) => {
@@ -488,7 +537,7 @@ impl<A: RequestHandler> ClientThread<A> {
                     };
                     (Some(accepted), Serves::Everything, None)
                 }
-                Inbound::PeerPort(accepted) => (Some(accepted), Serves::Strangers, None),
+                Inbound::Accepted(accepted, serves) => (Some(accepted), serves, None),
                 Inbound::New(socket, port_config) => biased_select! {
                     accepted = port_config.tls_acceptor.receive(socket) => {
                         (accepted, port_config.serves, port_config.keyspace.clone())
@@ -518,8 +567,8 @@ impl<A: RequestHandler> ClientThread<A> {
             let lingers = Arc::<AtomicBool>::default();
             let unread = UnreadBodies::new(&via.load, &counters);
             let io = CountedStream::new(stream, counters);
-            let io = Lingering::new(io, lingers.clone(), waits.silence);
-            let io = HalfClose::new(io, latest.clone(), waits.response);
+            let io = Lingering::new(io, lingers.clone(), waits.silence, clock.clone());
+            let io = HalfClose::new(io, latest.clone(), waits.response, clock.clone());
             let io = AuthorityRewriter::new(io, via.originals.clone());
             let frames_max = if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX };
             let io = ReadThrottle::new(io, frames_max, unread.clone());
@@ -538,9 +587,9 @@ impl<A: RequestHandler> ClientThread<A> {
                 stop.drain.wait().await;
                 if is_relayed {
                     // The other member retries nothing, so it must first learn to forward elsewhere.
-                    tokio::time::sleep(waits.round_trips).await;
+                    sleep(&*clock, waits.round_trips).await;
                 } else if !latest.has_arrived() {
-                    tokio::time::sleep_until(first_request_due).await;
+                    clock.sleep_until(first_request_due).await;
                 }
             };
             biased_select! {
@@ -578,14 +627,19 @@ impl Waits {
     }
 }
 
-fn builder(options: &ServerOptions, queue: RunQueue) -> auto::Builder<RunQueue> {
+fn builder(
+    options: &ServerOptions,
+    queue: RunQueue,
+    clock: &Arc<dyn Clock>,
+) -> auto::Builder<RunQueue> {
+    let timer = HyperTimer::new(clock.clone());
     let mut builder = auto::Builder::new(queue);
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
+    builder.http1().timer(timer.clone()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
     // Otherwise hyper copies each chunk into a buffer that never shrinks.
     builder.http1().writev(true);
     builder
         .http2()
-        .timer(TokioTimer::new())
+        .timer(timer)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .max_send_buf_size(STREAM_SEND_BYTES)
@@ -604,13 +658,17 @@ fn builder(options: &ServerOptions, queue: RunQueue) -> auto::Builder<RunQueue> 
 /// Returns the HTTP/2 settings for a tunnel, a connection over which another member forwards many
 /// clients' requests. The per-connection limits are raised, so that one client cannot exhaust them
 /// for the others.
-fn tunnel_builder(waits: &Waits, queue: RunQueue) -> auto::Builder<RunQueue> {
+fn tunnel_builder(
+    waits: &Waits,
+    queue: RunQueue,
+    clock: &Arc<dyn Clock>,
+) -> auto::Builder<RunQueue> {
     let options = ServerOptions {
         keepalive_interval: Some(2 * waits.response),
         keepalive_timeout: 2 * waits.response,
         ..ServerOptions::default()
     };
-    let mut builder = builder(&options, queue);
+    let mut builder = builder(&options, queue, clock);
     builder
         .http2()
         .initial_connection_window_size(relay_channels::CONNECTION_WINDOW_BYTES)
@@ -725,5 +783,7 @@ where
     }
 }
 
+#[cfg(feature = "inside")]
+mod on_io;
 #[cfg(test)]
 mod tests;

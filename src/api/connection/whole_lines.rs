@@ -6,12 +6,10 @@
 //! one line at a time may exceed. The others wait, and meanwhile disconnect the clients that do not
 //! read theirs. A line that is longer than the budget, or has waited too long, is sent in parts.
 
-#![allow(clippy::disallowed_methods, reason = "real connections use the real clock")]
-
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt as _, stream};
 use http_body::{Body, Frame, SizeHint};
-use quorate_engine::io::yield_now;
+use quorate_engine::io::{Clock, Mono, until, yield_now};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::pin::{Pin, pin};
@@ -19,7 +17,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
 use tonic::codegen::StdError;
 
 /// Enough for the deletion of 300,000 short keys.
@@ -45,7 +42,8 @@ pub(super) struct LineBudget {
     /// The right to exceed the budget, without which growing lines would wait for each other.
     overdraft: Arc<Semaphore>,
     /// The long lines that are being sent, and when each should have been read.
-    sending: Mutex<Vec<(Weak<Reservation>, Instant)>>,
+    sending: Mutex<Vec<(Weak<Reservation>, Mono)>>,
+    clock: Arc<dyn Clock>,
 }
 
 /// A long line's share of the budget.
@@ -57,13 +55,13 @@ struct Reservation {
 
 impl LineBudget {
     /// `buffer_bytes` is the thread's limit on unread responses.
-    pub fn new(buffer_bytes: u64) -> LineBudget {
+    pub fn new(buffer_bytes: u64, clock: Arc<dyn Clock>) -> LineBudget {
         let bytes_max = buffer_bytes.clamp(STEP_BYTES.into(), BUDGET_BYTES_MAX) as usize;
         let [bytes, overdraft] = [bytes_max, 1].map(|permits| Arc::new(Semaphore::new(permits)));
-        LineBudget { bytes_max, bytes, overdraft, sending: Mutex::default() }
+        LineBudget { bytes_max, bytes, overdraft, sending: Mutex::default(), clock }
     }
 
-    fn sending(&self) -> MutexGuard<'_, Vec<(Weak<Reservation>, Instant)>> {
+    fn sending(&self) -> MutexGuard<'_, Vec<(Weak<Reservation>, Mono)>> {
         let mut sending = self.sending.lock().unwrap_or_else(PoisonError::into_inner);
         sending.retain(|(line, _)| line.strong_count() > 0);
         sending
@@ -73,10 +71,11 @@ impl LineBudget {
     async fn acquire(&self, from: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePermit {
         let mut acquired = pin!(from.clone().acquire_many_owned(permits));
         loop {
-            if let Ok(permit) = timeout(EVICTION_INTERVAL, &mut acquired).await {
+            let next_eviction = self.clock.now() + EVICTION_INTERVAL;
+            if let Some(permit) = until(&*self.clock, next_eviction, &mut acquired).await {
                 return permit.expect("the semaphore is never closed");
             }
-            let now = Instant::now();
+            let now = self.clock.now();
             for (line, due) in self.sending().iter() {
                 if *due <= now
                     && let Some(line) = line.upgrade()
@@ -113,7 +112,8 @@ impl LineJoiner {
             if begins_line && !chunk.ends_line() {
                 let mut reserved = None;
                 let joined = joiner.join(&mut chunk, &mut parts, &mut reserved);
-                timeout(JOIN_TIMEOUT, joined).await.unwrap_or(Ok(()))?;
+                let clock = &*joiner.budget.clock;
+                until(clock, clock.now() + JOIN_TIMEOUT, joined).await.unwrap_or(Ok(()))?;
                 chunk.reservation =
                     reserved.map(|reserved| joiner.begin_sending(reserved, chunk.len));
             }
@@ -161,7 +161,7 @@ impl LineJoiner {
         let unused = reserved.bytes.num_permits().saturating_sub(len);
         drop(reserved.bytes.split(unused));
         let reserved = Arc::new(reserved);
-        let due = Instant::now() + READ_TIME * (len as u32).div_ceil(STEP_BYTES);
+        let due = self.budget.clock.now() + READ_TIME * (len as u32).div_ceil(STEP_BYTES);
         self.budget.sending().push((Arc::downgrade(&reserved), due));
         reserved
     }
@@ -274,6 +274,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>>> Body for ResponseBody<B> {
 mod tests {
     use super::*;
     use quorate_engine::io::biased_select;
+    use quorate_engine::io::tokio_backend::TokioClock;
 
     const MIB: usize = 1 << 20;
 
@@ -291,7 +292,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_lines_are_split_only_if_they_exceed_the_whole_budget() {
-        let joiner = LineJoiner::new(Arc::new(LineBudget::new(8 << 20)));
+        let joiner =
+            LineJoiner::new(Arc::new(LineBudget::new(8 << 20, Arc::new(TokioClock::start()))));
         let streams = (0..5).map(|_| lengths(chunks(&joiner, &[7, 9, 1])));
         for found in futures_util::future::join_all(streams).await {
             assert_eq!(found, [7 * MIB + 1, 8 * MIB, MIB, 1, MIB + 1]);
@@ -300,7 +302,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_waits_until_a_client_that_does_not_read_is_evicted() {
-        let budget = Arc::new(LineBudget::new(0));
+        let budget = Arc::new(LineBudget::new(0, Arc::new(TokioClock::start())));
         let [stalled, reader] = [(); 2].map(|()| LineJoiner::new(budget.clone()));
         let unread = chunks(&stalled, &[3]).next().await;
         let mut read = pin!(lengths(chunks(&reader, &[3])));

@@ -286,7 +286,7 @@ impl Front {
         let expiry = timeout.map(|timeout| self.0.node.sleep_until(self.0.node.now() + timeout));
         let channel = relay.to(&self.0.node, host_id);
 
-        // The channel also enforces the client's deadline, but reports it as a lost connection.
+        // The host enforces the client's deadline too, but it may be unreachable.
         let response = async move {
             let response = forwarding::forward(channel, request, is_rpc, in_flight);
             let Some(expiry) = expiry else { return response.await };

@@ -25,6 +25,10 @@ impl RequestHandler for Echo {
     }
 }
 
+fn clock() -> Arc<dyn Clock> {
+    Arc::new(TokioClock::start())
+}
+
 fn at(address: &str) -> [Endpoint; 1] {
     let url = Url::parse(&format!("http://{address}")).expect("a URL");
     [Endpoint { url, serves: Serves::Everything, keyspace: None }]
@@ -218,7 +222,7 @@ impl Future for Sleep {
 async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     for (minutes, expected) in [(20, 2), (60, 1)] {
-        let mut builder = builder(&ServerOptions::default(), RunQueue::default());
+        let mut builder = builder(&ServerOptions::default(), RunQueue::default(), &clock());
         builder.http1().timer(Elapsed(Duration::from_secs(60 * minutes)));
         let service =
             hyper::service::service_fn(async |_| http::Response::builder().body(String::new()));
@@ -289,15 +293,15 @@ async fn a_client_that_reads_no_resets_is_not_read_until_it_does() {
         let unread = UnreadBodies::new(&Arc::default(), &Counters::shards(1)[0]);
         let io =
             ReadThrottle::new(AuthorityRewriter::new(server, Arc::default()), 100, unread.clone());
-        let lines = LineJoiner::new(Arc::new(LineBudget::new(0)));
+        let lines = LineJoiner::new(Arc::new(LineBudget::new(0, clock())));
         let connection = Arc::new((ConnectionInfo::default(), Arc::default(), lines, unread));
         let service = HyperService { answer: Echo(0), connection };
         let queue = RunQueue::default();
-        let builder = builder(&ServerOptions::default(), queue.clone());
+        let builder = builder(&ServerOptions::default(), queue.clone(), &clock());
         let service = TowerToHyperService::new(service);
         let connection =
             async move { drop(builder.serve_connection(TokioIo::new(io), service).await) };
-        queue.run(Box::pin(connection), &Semaphore::new(1)).await;
+        queue.run(Box::pin(connection), &Semaphore::new(1), &*clock()).await;
     });
     let (mut replies, mut requests) = tokio::io::split(client);
     let frames = [preface(), late_data(5_000)].concat();
