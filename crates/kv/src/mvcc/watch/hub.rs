@@ -438,6 +438,7 @@ impl Hub {
     /// requested them and has been sent nothing for the progress interval.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
+        let mut notified_streams = BTreeSet::new();
         while let Some(&(due, key)) = self.progress.first()
             && due <= self.now_ms
         {
@@ -452,9 +453,12 @@ impl Hub {
                 watcher.due_ms = next_due;
                 let stream = watcher.stream;
                 let watch_id = watcher.request.watch_id;
-                // Send a progress notification only if the stream's queue is empty. Otherwise
-                // notifications would pile up for a client that is not reading.
-                if is_current && self.streams[&stream].queue.is_empty() {
+                // Send a progress notification only if the stream's queue was empty before this tick.
+                // Otherwise notifications would pile up for a client that is not reading.
+                let is_read =
+                    self.streams[&stream].queue.is_empty() || notified_streams.contains(&stream);
+                if is_current && is_read {
+                    notified_streams.insert(stream);
                     let revision = self.revision;
                     self.send(stream, WatchOut::Progress { watch_id, revision }, 0);
                 }

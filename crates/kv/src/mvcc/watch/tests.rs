@@ -400,6 +400,21 @@ fn progress_is_notified_after_silence() {
 }
 
 #[test]
+fn all_idle_watchers_of_a_stream_are_notified_once_until_it_is_read() {
+    let mut world = World::new();
+    for key in ["a", "b", "c"] {
+        let request =
+            CreateRequest { range: range(key, ""), progress_notify: true, ..Default::default() };
+        world.hub.create(STREAM, request);
+    }
+    world.take();
+
+    world.hub.tick(1000);
+    world.hub.tick(2000);
+    assert_eq!(world.sent(), ["0 progress @1", "1 progress @1", "2 progress @1"]);
+}
+
+#[test]
 fn ready_streams_are_announced_once() {
     let mut world = World::new();
     world.hub.open_stream(StreamId(2));
