@@ -116,7 +116,7 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
             world.fabric.set_slow(from, to, true);
         }
         Act::Reset { .. } => {
-            let hits_client = number >> 32 & 3 == 0 && world.connections.reset(number);
+            let hits_client = (number >> 32).is_multiple_of(4) && world.connections.reset(number);
             if hits_client || world.fabric.reset(number) {
                 recorder.fired(Fault::Reset);
                 recorder.mattered(Fault::Reset);

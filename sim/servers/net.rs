@@ -137,9 +137,12 @@ impl State {
         self.cut(from, to).is_none()
     }
     /// Returns a random stream that is open at both ends, if there is one. `draw` is the random
-    /// number that selects it.
+    /// number that selects it. There are few tunnels, so half of the draws prefer one.
     fn pick(&mut self, draw: u64) -> Option<&mut Stream> {
-        let used = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
+        let is_open = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
+        let wants_tunnel =
+            (draw >> 40) & 1 == 0 && self.streams.values().any(|s| s.is_tunnel && is_open(s));
+        let used = |s: &Stream| is_open(s) && (s.is_tunnel || !wants_tunnel);
         let count = self.streams.values().filter(|s| used(s)).count() as u64;
         let nth = draw.checked_rem(count)?;
         self.streams.values_mut().filter(|s| used(s)).nth(nth as usize)

@@ -115,6 +115,11 @@ const NEEDS_PEER: &[Fault] = &[
     Fault::AddLearner,
 ];
 
+/// Activities, each with a fault that exercises it and that few runs would draw together with it. Calls
+/// for locks are those that wait through a stop, and only placed keyspaces have tunnels to break.
+const COMPANIONS: [(Fault, Fault); 2] =
+    [(Fault::Locks, Fault::Stop), (Fault::MoveGroup, Fault::Reset)];
+
 /// The faults that damage a disk. They need a quorum without the damaged member.
 pub const DAMAGES: &[Fault] = &[Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage];
 
@@ -141,6 +146,11 @@ pub fn plan(seed: &Seed) -> Plan {
     plan.think_us = plan.think_us.max(5 * MS);
     let allowed = Vec::from_iter(FAULTS.iter().copied().filter(|fault| allows(&plan, *fault)));
     plan.faults = Swarm::among(seed, &allowed, is_act).faults;
+    for (activity, fault) in COMPANIONS {
+        if plan.on(activity) && seed.stream(&format!("companion-{}", fault.name())).chance(2, 3) {
+            plan.faults.insert(fault, true);
+        }
+    }
     plan.vary(&allows);
     plan
 }
