@@ -10,7 +10,7 @@
 //! Calls are checked in the order in which they end, so the first such entry is always a valid
 //! choice. The remaining checks are in `history`, as for the `members` tier.
 
-use super::rpc::is_unprocessed;
+use super::failure::is_unprocessed;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::{History, proposals_of};
 use crate::checkers::model::{Model, Outcome};

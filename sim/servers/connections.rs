@@ -3,20 +3,19 @@
 //! A connection is a pair of byte streams with a latency. Clients are not machines of `net`, so
 //! partitions do not affect them. A connection ends when its member closes it or dies, or by a reset.
 
-use super::rpc::Lost;
+use super::failure::{Failure, Lost};
 use super::select::{First, race};
 use super::tasks;
 use super::timer_wheel::Wheel;
-use super::world::World;
 use crate::isolation::lock;
 use bytes::{Bytes, BytesMut};
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::TokioIo;
 use madsim::task::AbortHandle;
-use quorate::api::connection::Spawner;
+use quorate::api::Spawner;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
 use quorate_engine::tls::AcceptedConnection;
 use quorate_engine::tls::stream::{Peekable, Stream};
@@ -44,107 +43,121 @@ pub fn delay_us(rng: &mut Prng) -> u64 {
     rng.between(20, 1_500)
 }
 
-/// Why a request has no response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// The request has not left the client, or the member has declared that it did not process it.
-    Unprocessed,
-    Lost,
+/// Where a request goes.
+pub struct Target<'a> {
+    pub host: usize,
+    /// The member's client port, if it is open.
+    pub port: Option<mpsc::Sender<AcceptedConnection>>,
+    /// Without it, the request gets a connection of its own, which has no latency.
+    pub delays: Option<&'a Delays>,
 }
 
-/// The open HTTP/2 connections of all clients of one cluster.
-#[derive(Default)]
-pub struct Pool(Mutex<Vec<Pooled>>);
+/// The connections of all clients of one cluster.
+pub struct Connections {
+    wheel: Arc<Wheel>,
+    pool: Mutex<Vec<Pooled>>,
+}
 
-/// As in real programs, a client has one connection for each member and keyspace.
+/// An open HTTP/2 connection. As in real programs, a client has one for each member and keyspace.
 struct Pooled {
     client: Weak<Mutex<Prng>>,
     host: usize,
-    keyspace: Option<http::HeaderValue>,
+    keyspace: Option<HeaderValue>,
     sender: http2::SendRequest<Body>,
     network: AbortHandle,
 }
 
-impl Pool {
+impl Connections {
+    pub fn new(wheel: Arc<Wheel>) -> Connections {
+        Connections { wheel, pool: Mutex::default() }
+    }
+
     /// Resets a random connection. Returns false if there is none.
     pub fn reset(&self, draw: u64) -> bool {
-        let open = lock(&self.0);
-        let chosen = (draw as usize).checked_rem(open.len());
-        chosen.inspect(|at| open[*at].network.abort()).is_some()
+        let pool = lock(&self.pool);
+        let chosen = (draw as usize).checked_rem(pool.len());
+        chosen.inspect(|at| pool[*at].network.abort()).is_some()
     }
 
-    fn find(
+    /// Sends a request over HTTP/2.
+    pub async fn send(
         &self,
-        client: &Delays,
-        host: usize,
-        request: &Request<Body>,
-    ) -> Option<http2::SendRequest<Body>> {
-        let mut open = lock(&self.0);
-        open.retain(|it| it.client.strong_count() > 0 && !it.sender.is_closed());
+        target: Target<'_>,
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, Failure> {
+        let uri = format!("http://{}{}", authority(target.host), request.uri());
+        *request.uri_mut() = uri.parse().expect("the request has a path");
+        let keyspace = request.headers().get(KEYSPACE_HEADER).cloned();
+        let mut sender = self.connect(target, keyspace).await?;
 
-        let keyspace = request.headers().get(KEYSPACE_HEADER);
-        let fits = |it: &&Pooled| {
-            it.client.as_ptr() == Arc::as_ptr(client)
-                && it.host == host
-                && it.keyspace.as_ref() == keyspace
-        };
-        open.iter().find(fits).map(|it| it.sender.clone())
+        let (call, call_ended) = oneshot::channel();
+        let request = request.map(|body| Body::new(RequestBody { body, call_ended }));
+        let response = sender.try_send_request(request).await.map_err(|error| {
+            let is_unprocessed = error.message().is_some() || is_refusal(error.error());
+            if is_unprocessed { Failure::Unprocessed } else { Failure::Lost }
+        })?;
+        Ok(response.map(|body| Body::new(ResponseBody { body, _call: Some(call) })))
     }
-}
 
-/// Sends a request over HTTP/2. Without `delays`, it gets a connection of its own, which has no latency.
-pub async fn send(
-    world: &World,
-    host: usize,
-    delays: Option<&Delays>,
-    mut request: Request<Body>,
-) -> Result<Response<Body>, Failure> {
-    let mut sender = match delays.and_then(|it| world.connections.find(it, host, &request)) {
-        Some(sender) => sender,
-        None => {
-            let (stream, network) = dial(world, host, delays)?;
-            let sender = start_http2(stream).await?;
-            if let Some(client) = delays.map(Arc::downgrade) {
-                let keyspace = request.headers().get(KEYSPACE_HEADER).cloned();
-                let pooled = Pooled { client, host, keyspace, sender: sender.clone(), network };
-                lock(&world.connections.0).push(pooled);
+    /// Sends a request over a new HTTP/1.1 connection.
+    pub async fn send_http1(
+        &self,
+        target: Target<'_>,
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, Failure> {
+        let authority = authority(target.host).parse().expect("an address is ASCII");
+        request.headers_mut().insert(http::header::HOST, authority);
+
+        let (stream, _) = self.dial(target)?;
+        let started = http1::handshake(TokioIo::new(stream)).await;
+        let (mut sender, connection) = started.map_err(|_| Failure::Unprocessed)?;
+        tasks::spawn(connection);
+
+        let response = sender.send_request(request).await.map_err(|_| Failure::Lost)?;
+        Ok(response.map(|body| Body::new(ResponseBody { body, _call: None })))
+    }
+
+    /// Returns the client's HTTP/2 connection, and opens it if there is none.
+    async fn connect(
+        &self,
+        target: Target<'_>,
+        keyspace: Option<HeaderValue>,
+    ) -> Result<http2::SendRequest<Body>, Failure> {
+        let host = target.host;
+        let client = target.delays.map_or_else(Weak::new, Arc::downgrade);
+        {
+            let mut pool = lock(&self.pool);
+            pool.retain(|it| it.client.strong_count() > 0 && !it.sender.is_closed());
+            let fits = |it: &&Pooled| {
+                it.client.ptr_eq(&client) && it.host == host && it.keyspace == keyspace
+            };
+            if let Some(open) = pool.iter().find(fits) {
+                return Ok(open.sender.clone());
             }
-            sender
         }
-    };
 
-    let uri = format!("http://{}{}", authority(host), request.uri());
-    *request.uri_mut() = uri.parse().expect("the request has a path");
-    let (call, call_ended) = oneshot::channel();
-    let request = request.map(|body| Body::new(RequestBody { body, call_ended }));
-
-    match sender.try_send_request(request).await {
-        Ok(response) => {
-            Ok(response.map(|body| Body::new(ResponseBody { body, _call: Some(call) })))
-        }
-        Err(error) if error.message().is_some() || is_refusal(error.error()) => {
-            Err(Failure::Unprocessed)
-        }
-        Err(_) => Err(Failure::Lost),
+        let (stream, network) = self.dial(target)?;
+        let sender = start_http2(stream).await?;
+        lock(&self.pool).push(Pooled { client, host, keyspace, sender: sender.clone(), network });
+        Ok(sender)
     }
-}
 
-/// Sends a request over a new HTTP/1.1 connection.
-pub async fn send_http1(
-    world: &World,
-    host: usize,
-    delays: Option<&Delays>,
-    mut request: Request<Body>,
-) -> Result<Response<Body>, Failure> {
-    let (stream, _) = dial(world, host, delays)?;
-    let started = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = started.map_err(|_| Failure::Unprocessed)?;
-    tasks::spawn(connection);
+    /// Connects to a client port. Returns the client's end, and the task that carries the bytes.
+    fn dial(&self, target: Target<'_>) -> Result<(DuplexStream, AbortHandle), Failure> {
+        let (client, near) = tokio::io::duplex(BUFFER_BYTES);
+        let (far, member) = tokio::io::duplex(BUFFER_BYTES);
+        let stream = Stream::Inside(Peekable::new(member));
+        let accepted = AcceptedConnection { stream, common_name: None, server_name: None };
+        let port = target.port.ok_or(Failure::Unprocessed)?;
+        port.try_send(accepted).map_err(|_| Failure::Unprocessed)?;
 
-    let authority = authority(host).parse().expect("an address is ASCII");
-    request.headers_mut().insert(http::header::HOST, authority);
-    let response = sender.send_request(request).await.map_err(|_| Failure::Lost)?;
-    Ok(response.map(|body| Body::new(ResponseBody { body, _call: None })))
+        let (from_client, to_client) = tokio::io::split(near);
+        let (from_member, to_member) = tokio::io::split(far);
+        let rng = || target.delays.map(|it| Prng::new(lock(it).next_u64()));
+        let there = carry(self.wheel.clone(), rng(), from_client, to_member);
+        let back = carry(self.wheel.clone(), rng(), from_member, to_client);
+        Ok((client, tasks::spawn(both(there, back)).abort_handle()))
+    }
 }
 
 /// Returns the address of the client port on `host`.
@@ -171,27 +184,6 @@ async fn start_http2(stream: DuplexStream) -> Result<http2::SendRequest<Body>, F
     let (sender, connection) = started.map_err(|_| Failure::Unprocessed)?;
     spawner.spawn(async move { drop(connection.await) });
     Ok(sender)
-}
-
-/// Connects to the client port on `host`. Returns the client's end, and the task that carries the bytes.
-fn dial(
-    world: &World,
-    host: usize,
-    delays: Option<&Delays>,
-) -> Result<(DuplexStream, AbortHandle), Failure> {
-    let (client, near) = tokio::io::duplex(BUFFER_BYTES);
-    let (far, member) = tokio::io::duplex(BUFFER_BYTES);
-    let stream = Stream::Inside(Peekable::new(member));
-    let accepted = AcceptedConnection { stream, common_name: None, server_name: None };
-    let port = world.client_port(host).ok_or(Failure::Unprocessed)?;
-    port.try_send(accepted).map_err(|_| Failure::Unprocessed)?;
-
-    let (from_client, to_client) = tokio::io::split(near);
-    let (from_member, to_member) = tokio::io::split(far);
-    let rng = || delays.map(|it| Prng::new(lock(it).next_u64()));
-    let there = carry(world.recorder.wheel.clone(), rng(), from_client, to_member);
-    let back = carry(world.recorder.wheel.clone(), rng(), from_member, to_client);
-    Ok((client, tasks::spawn(both(there, back)).abort_handle()))
 }
 
 /// Carries the bytes of one direction, and then its end.

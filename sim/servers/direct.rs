@@ -5,9 +5,9 @@
 //! Every message is encoded and decoded as on the wire; only the HTTP framing is missing. Such a request
 //! does not delay a graceful stop.
 
-use super::connections::{Delays, Failure, delay_us};
+use super::connections::{Delays, delay_us};
+use super::failure::{Failure, Lost};
 use super::process::SimProcess;
-use super::rpc::Lost;
 use super::select::{First, race};
 use super::world::World;
 use crate::isolation::lock;

@@ -1,7 +1,7 @@
 //! The command line of a simulated member. `sim/findings.md` lists the flags that no run varies.
 
 use super::connections::authority;
-use super::launch::{initial_cluster, peer_url};
+use super::net::address;
 use super::plan::DAMAGES;
 use super::world::Role;
 use crate::plan::{MS, Plan, pick};
@@ -48,6 +48,16 @@ const DRAWN: &[(&str, &[&str])] = &[
     ("scrub-bytes-per-second", &["65536", "1073741824"]),
     ("bootstrap-defrag-threshold-megabytes", &["1"]),
 ];
+
+pub fn peer_url(host: usize) -> String {
+    format!("http://{}", address(host))
+}
+
+/// Returns the value of `--initial-cluster` for the first `members` machines.
+pub fn initial_cluster(members: usize) -> String {
+    let each = (0..members).map(|host| format!("m{host}={}", peer_url(host)));
+    each.collect::<Vec<_>>().join(",")
+}
 
 /// Builds and parses the command line of process `number` on `host`. `extra` overrides the other flags.
 pub fn parse(

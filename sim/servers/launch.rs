@@ -4,15 +4,14 @@
 //! startup code starts the member, and `cli` serves its clients and stops it. This module also checks
 //! that every process exit was expected.
 
-use super::net::address;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::world::{Condition, Process, Role, World};
 use super::{damage, early_clients, flags};
 use crate::isolation::lock;
 use madsim::runtime::Handle;
+use quorate::api::Spawner;
 use quorate::api::admission::tokens::AuthOptions;
-use quorate::api::connection::Spawner;
 use quorate::api::connection::server::{RequestHandler as _, Server, ServerOptions};
 use quorate::api::dispatch::{Front, Setup};
 use quorate::api::routing::forwarding::Relay;
@@ -30,6 +29,8 @@ use quorate_engine::runtime::shared::ExitReason;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use tokio::sync::{SetOnce, mpsc};
+
+pub use flags::{initial_cluster, peer_url};
 
 /// The connections that can wait at a client port until they are accepted.
 const BACKLOG: usize = 1_024;
@@ -260,7 +261,7 @@ impl serving::Process for SimulatedProcess {
             Front::new(node, Setup { relay, ..setup(counters) })
         };
         let (port, accepted) = mpsc::channel(BACKLOG);
-        let server = Server::start_on(&self.io, accepted, &self.server_options, shards, &make);
+        let server = Front::serve_on(&self.io, accepted, &self.server_options, shards, &make);
 
         // Requests without a connection need services that outlast the client threads.
         let tasks = self.io.tasks.clone();
@@ -277,16 +278,6 @@ impl serving::Process for SimulatedProcess {
         }
         Ok(server)
     }
-}
-
-pub fn peer_url(host: usize) -> String {
-    format!("http://{}", address(host))
-}
-
-/// Returns the value of `--initial-cluster` for the first `members` machines.
-pub fn initial_cluster(members: usize) -> String {
-    let each = (0..members).map(|host| format!("m{host}={}", peer_url(host)));
-    each.collect::<Vec<_>>().join(",")
 }
 
 /// Passes the entries that a process is about to apply to the checker.

@@ -27,6 +27,7 @@ mod disk;
 mod early_clients;
 mod embedded;
 mod export;
+mod failure;
 mod final_checks;
 mod flags;
 mod gateway;

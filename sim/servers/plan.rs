@@ -222,8 +222,8 @@ pub fn space() -> Space {
     }
 }
 
-/// Returns whether the run's clients use real connections. Those make a run about half as slow
-/// again, so only some runs have them. The suffix `/connections:N` turns them off or on.
+/// Returns whether the run's clients use real connections. Those take more CPU time than direct
+/// calls, so only some runs have them. The suffix `/connections:N` turns them off or on.
 pub fn has_connections(plan: &Plan) -> bool {
     let drawn = plan.stream("real-connections").chance(1, 3);
     variation::value(&plan.name, "connections").map_or(drawn, |value| value > 0)

@@ -3,7 +3,8 @@
 //! `World::has_connections` says whether its requests use `connections`, or go `direct`ly to the member's
 //! services.
 
-use super::connections::{self, Delays, Failure};
+use super::connections::{Delays, Target};
+use super::failure::{Failure, is_unprocessed};
 use super::world::{Keyspace, World};
 use super::{direct, gateway};
 use crate::isolation::lock;
@@ -14,37 +15,16 @@ use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
 use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::{ApiError, GroupId};
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
-use tonic::{Code, Status};
 
-/// The messages of UNAVAILABLE errors after which etcd's Go client repeats even a write.
-const UNPROCESSED: [&str; 2] =
-    ["there is no connection available", "there is no address available"];
+pub use super::failure::Lost;
 
 pub type ResponseBody = Body;
-
-/// The transport error for a member that is down, or that dies during the request.
-#[derive(Clone, Copy, Debug)]
-pub struct Lost;
-
-impl fmt::Display for Lost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("connection lost")
-    }
-}
-
-impl std::error::Error for Lost {}
-
-impl From<Lost> for Status {
-    fn from(lost: Lost) -> Status {
-        Status::unknown(lost.to_string())
-    }
-}
 
 /// A gRPC channel to one machine, for use with tonic's generated clients.
 #[derive(Clone)]
@@ -155,23 +135,22 @@ impl Channel {
     }
 
     async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Failure> {
+        let Channel { world, host, .. } = self;
         let delays = self.delays.as_ref();
-        if !self.world.has_connections {
-            direct::send(&self.world, self.host, delays, request).await
-        } else if self.uses_gateway {
-            connections::send_http1(&self.world, self.host, delays, request).await
+        if !world.has_connections {
+            return direct::send(world, *host, delays, request).await;
+        }
+
+        let target = Target { host: *host, port: world.client_port(*host), delays };
+        if self.uses_gateway {
+            world.connections.send_http1(target, request).await
         } else {
-            connections::send(&self.world, self.host, delays, request).await
+            world.connections.send(target, request).await
         }
     }
 
     async fn exchange(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        let send = |request| async {
-            self.send(request).await.map_err(|failure| match failure {
-                Failure::Unprocessed => Status::unavailable(UNPROCESSED[0]),
-                Failure::Lost => Lost.into(),
-            })
-        };
+        let send = |request| async { self.send(request).await.map_err(Status::from) };
         if self.uses_gateway { gateway::call(request, send).await } else { send(request).await }
     }
 }
@@ -208,16 +187,6 @@ impl Service<Request<Body>> for Channel {
             Ok(response)
         })
     }
-}
-
-/// Returns whether the error promises that the request has had no effect, so that etcd's Go client
-/// repeats it.
-pub fn is_unprocessed(status: &Status) -> bool {
-    status.code() == Code::Unavailable && UNPROCESSED.contains(&status.message())
-}
-
-pub fn is_lost(status: &Status) -> bool {
-    status.message() == Lost.to_string()
 }
 
 pub fn is(status: &Status, error: &ApiError) -> bool {

@@ -6,7 +6,8 @@
 //! it was not processed.
 
 use super::connections::Delays;
-use super::rpc::{Channel, is, is_lost, is_unprocessed};
+use super::failure::{is_lost, is_unprocessed};
+use super::rpc::{Channel, is};
 use super::world::World;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan};

@@ -1,7 +1,7 @@
 //! A cluster of whole servers: its machines and their processes. `launch` starts the processes.
 
 use super::checker::Checker;
-use super::connections::Pool;
+use super::connections::Connections;
 use super::log_capture::LogCounts;
 use super::net::Fabric;
 use super::process::SimProcess;
@@ -136,7 +136,7 @@ pub struct World {
     pub fabric: Arc<Fabric>,
     /// Whether clients use real connections. Otherwise they call the members' services directly.
     pub has_connections: bool,
-    pub connections: Pool,
+    pub connections: Connections,
     pub checker: Mutex<Checker>,
     pub log_counts: Arc<LogCounts>,
     machines: Mutex<Vec<Machine>>,
@@ -186,7 +186,7 @@ impl World {
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
             has_connections: super::plan::has_connections(&plan),
-            connections: Pool::default(),
+            connections: Connections::new(recorder.wheel.clone()),
             checker: Mutex::new(checker),
             log_counts,
             machines: Mutex::new((0..plan.members).map(machine).collect()),

@@ -85,6 +85,20 @@ impl Front {
         Server::start(ports, Some(peer_port_http), options, shards, make)
     }
 
+    /// Like `serve`, but without sockets or threads. The connections arrive from `port`, and `make` also
+    /// gets the spawner of its client thread.
+    #[doc(hidden)]
+    #[cfg(feature = "inside")]
+    pub fn serve_on(
+        io: &quorate_engine::io::Io,
+        port: mpsc::Receiver<AcceptedConnection>,
+        options: &ServerOptions,
+        shards: &Arc<[Arc<Counters>]>,
+        make: &dyn Fn(Arc<Counters>, crate::api::Spawner) -> Front,
+    ) -> Server {
+        Server::start_on(io, port, options, shards, make)
+    }
+
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
         // This limit applies to received messages. Responses have no size limit.
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;

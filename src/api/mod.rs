@@ -17,6 +17,7 @@ pub mod dispatch;
 pub mod errors;
 pub mod gateway;
 pub mod health_checks;
+mod hyper_runtime;
 pub mod monitoring;
 pub(crate) mod relay_channels;
 pub mod responses;
@@ -25,6 +26,8 @@ pub(crate) mod rpc_latency;
 pub mod rpc_table;
 pub mod services;
 
+#[doc(hidden)]
+pub use hyper_runtime::Spawner;
 pub use quorate_etcd_api::{convert, grpc, proto};
 
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 //!
 //! If a tunnel fails, the error asks for a retry only if the request's body has not left this member.
 
-use crate::api::connection::runtime::{HyperTimer, Spawner};
+use crate::api::hyper_runtime::{HyperTimer, Spawner};
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use http::uri::{Authority, Scheme};

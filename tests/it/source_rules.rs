@@ -207,9 +207,9 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
             "std::thread",
         ],
     ),
-    // hyper's timers are expressed in this type.
-    ("src/api/connection/runtime.rs", &["Instant"]),
     ("src/api/connection/scheduler.rs", &["tokio::task", "Instant"]),
+    // hyper's timers are expressed in this type.
+    ("src/api/hyper_runtime.rs", &["Instant"]),
     // This file reads process statistics from /proc, which a simulated disk cannot provide.
     ("src/api/monitoring/metrics.rs", &["std::fs"]),
 ];

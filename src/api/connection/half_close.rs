@@ -5,7 +5,7 @@
 //! the input, or stops reading until it has responded. It is configured to do the latter, and this
 //! stream reads one byte ahead to notice the end of the input itself.
 
-use super::runtime::sleep;
+use crate::api::hyper_runtime::sleep;
 use quorate_engine::io::{BoxFuture, Clock};
 use std::io;
 use std::pin::Pin;

@@ -4,7 +4,7 @@
 //! resets the connection and discards what it has not sent yet. So after its last write, the server
 //! reads on until the client has closed its side too.
 
-use super::runtime::sleep;
+use crate::api::hyper_runtime::sleep;
 use quorate_engine::io::{BoxFuture, Clock};
 use std::io;
 use std::pin::Pin;

@@ -6,7 +6,6 @@ mod half_close;
 mod lingering;
 pub(crate) mod port_kinds;
 mod read_throttle;
-pub(crate) mod runtime;
 mod scheduler;
 pub mod server;
 mod unread_bodies;
@@ -14,6 +13,3 @@ mod whole_lines;
 
 #[cfg(feature = "inside")]
 pub use authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
-#[cfg(feature = "inside")]
-#[doc(hidden)]
-pub use runtime::Spawner;

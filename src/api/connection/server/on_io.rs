@@ -2,10 +2,9 @@
 //! and runs the same code for its connections and for a stop.
 
 use super::{
-    ClientThread, Inbound, RequestHandler as _, Server, ServerOptions, Serves, Spawner, Worker,
+    ClientThread, Inbound, RequestHandler, Server, ServerOptions, Serves, Spawner, Worker,
     accept_from,
 };
-use crate::api::dispatch::Front;
 use crate::api::rpc_table::Counters;
 use quorate_engine::io::{Io, TaskHandle, TaskKind};
 use quorate_engine::runtime::shared::lock;
@@ -16,13 +15,12 @@ use tokio::sync::{mpsc, oneshot};
 impl Server {
     /// Like `start`, with one port, whose connections arrive from `port`. `make` also gets the spawner
     /// of the thread whose handler it builds.
-    #[doc(hidden)]
-    pub fn start_on(
+    pub(crate) fn start_on<A: RequestHandler>(
         io: &Io,
         port: mpsc::Receiver<AcceptedConnection>,
         options: &ServerOptions,
         shards: &Arc<[Arc<Counters>]>,
-        make: &dyn Fn(Arc<Counters>, Spawner) -> Front,
+        make: &dyn Fn(Arc<Counters>, Spawner) -> A,
     ) -> Server {
         let (workers, inboxes) = Worker::for_each(shards);
         let mut server = Server { threads: Vec::new(), stops: Vec::new(), addresses: Vec::new() };
@@ -30,8 +28,8 @@ impl Server {
 
         for ((counters, worker), inbox) in shards.iter().zip(&workers).zip(inboxes) {
             let tasks = TaskGroup::new(io);
-            let front = make(counters.clone(), tasks.spawner());
-            let thread = ClientThread::new(front, counters, worker, options, io.clock.clone());
+            let answer = make(counters.clone(), tasks.spawner());
+            let thread = ClientThread::new(answer, counters, worker, options, io.clock.clone());
             server.stops.push(thread.stop.clone());
 
             // Only the first thread accepts connections.

@@ -86,6 +86,6 @@ impl Future for Sleep {
 }
 
 /// A timer that can be polled any number of times after it has fired.
-pub(super) fn sleep(clock: &dyn Clock, duration: Duration) -> BoxFuture<()> {
+pub(crate) fn sleep(clock: &dyn Clock, duration: Duration) -> BoxFuture<()> {
     Box::pin(Sleep(Mutex::new(clock.sleep_until(clock.now() + duration))))
 }
