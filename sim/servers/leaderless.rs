@@ -65,7 +65,7 @@ impl LeaderlessCheck {
             }
         };
         // In the member's process, the time for which that is paused does not count.
-        process.spawn(async move { drop(race(stream_ended, observe).await) });
+        process.spawn(async move { _ = race(stream_ended, observe).await });
     }
 }
 

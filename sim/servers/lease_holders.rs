@@ -39,17 +39,22 @@ const FIRST_LEASE: i64 = 1 << 50;
 /// A request that has waited for this many election timeouts is stuck.
 const STUCK_ELECTIONS: u64 = 3;
 
-/// Starts the run's holders. They stop when `World::is_quiet` is true.
+/// In most runs, starts one holder at each member. They stop when `World::is_quiet` is true.
 pub fn spawn(world: &Arc<World>) {
     let mut rng = world.plan.stream("lease-holders");
-    for number in 0..pick(&mut rng, &[0, 1, 2, 3]) {
-        let purpose = format!("lease-holder-{number}");
+    if rng.chance(1, 4) {
+        return;
+    }
+
+    for host in world.hosts() {
+        let purpose = format!("lease-holder-{host}");
+        let counts: &[usize] = if host == 0 { &[1, 3, 8, 8, 60] } else { &[1, 3] };
         let holder = Holder {
             world: world.clone(),
-            client: SpreadingClient::new(world.clone(), &purpose),
+            client: SpreadingClient::new(world.clone(), &purpose).starting_at(host),
             session: Session::varied(world.clone(), ROOT, &purpose),
-            count: pick(&mut rng, &[1, 1, 3, 3, 3, 8, 8, 60]),
-            last_id: LeaseId(FIRST_LEASE + (number << 32)),
+            count: pick(&mut rng, counts),
+            last_id: LeaseId(FIRST_LEASE + ((host as i64) << 32)),
             leases: BTreeMap::new(),
             unanswered: VecDeque::new(),
             trouble: Trouble::default(),
@@ -176,12 +181,13 @@ impl Holder {
             let mut leaderless = LeaderlessCheck::default();
             let mut has_answered = false;
             let mut next_requests_us = 0;
+            let look_interval_us = world.plan.election_us() / 4;
             while self.is_holding(keyspace) {
                 if world.recorder.now_us() >= next_requests_us {
                     next_requests_us = world.recorder.now_us() + INTERVAL_US;
                     self.send_due(keyspace, &requests);
                 }
-                match race(responses.recv(), world.sleep_us(world.plan.tick_us)).await {
+                match race(responses.recv(), world.sleep_us(look_interval_us)).await {
                     First::A(Some(response)) => {
                         has_answered = true;
                         let header = response.header.as_ref();

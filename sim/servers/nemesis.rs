@@ -116,6 +116,9 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
             world.fabric.set_slow(from, to, true);
         }
         Act::Reset { .. } => {
+            if (number >> 48).is_multiple_of(2) {
+                world.fabric.reset_tunnels_in_use(number >> 50);
+            }
             let hits_client = (number >> 32).is_multiple_of(4) && world.connections.reset(number);
             if hits_client || world.fabric.reset(number) {
                 recorder.fired(Fault::Reset);

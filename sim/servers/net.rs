@@ -93,6 +93,20 @@ struct Stream {
     /// Whether the stream has become a tunnel. Like a client's own connection, a tunnel relies on the
     /// checksums of TCP or TLS, so it is never garbled.
     is_tunnel: bool,
+    /// The number of writes by the accepting end that still succeed before the stream is reset.
+    writes_until_reset: Option<u64>,
+}
+
+impl Stream {
+    /// Fails both ends, and discards the data in flight.
+    fn reset(&mut self, now: u64) {
+        for pipe in &mut self.pipes {
+            pipe.chunks.clear();
+            pipe.reset_at = Some(now);
+            pipe.readable.notify_one();
+            pipe.writable.notify_one();
+        }
+    }
 }
 
 struct State {
@@ -325,13 +339,16 @@ impl Fabric {
         let now = self.wheel.now();
         let mut state = self.state();
         let Some(stream) = state.pick(draw) else { return false };
-        for pipe in &mut stream.pipes {
-            pipe.chunks.clear();
-            pipe.reset_at = Some(now);
-            pipe.readable.notify_one();
-            pipe.writable.notify_one();
-        }
+        stream.reset(now);
         true
+    }
+
+    /// Resets each tunnel at one of its next responses. A tunnel is idle most of the time, and a reset
+    /// would then change little.
+    pub fn reset_tunnels_in_use(&self, draw: u64) {
+        for stream in self.state().streams.values_mut().filter(|it| it.is_tunnel) {
+            stream.writes_until_reset = Some(draw % 4);
+        }
     }
 
     /// Flips one bit in a random stream, like the rare corruption that network checksums miss.
@@ -445,9 +462,17 @@ impl Fabric {
         let round_trip =
             self.delay(&mut state, source, sink) + self.delay(&mut state, sink, source);
         let window = state.window;
+        let is_fault_free = state.is_fault_free;
         let delay = self.delay(&mut state, source, sink);
         let stream = state.streams.get_mut(&id).expect("checked above");
         stream.is_tunnel |= bytes.starts_with(HTTP2_PREFACE);
+        if let Some(writes) = stream.writes_until_reset.filter(|_| side == 1 && !is_fault_free) {
+            stream.writes_until_reset = writes.checked_sub(1);
+            if writes == 0 {
+                stream.reset(now);
+            }
+        }
+
         let pipe = &mut stream.pipes[side];
         if pipe.reset_at.is_some_and(|at| at <= now) {
             return Attempt::Done(Err(error(io::ErrorKind::ConnectionReset)));
@@ -589,6 +614,7 @@ async fn dial(
                         lost: false,
                         garbled: None,
                         is_tunnel: false,
+                        writes_until_reset: None,
                     };
                     state.streams.insert(id, stream);
                     Some((back, Some(id)))

@@ -46,6 +46,11 @@ impl SpreadingClient {
         SpreadingClient { world, rng: Arc::new(Mutex::new(rng)), next: first.into() }
     }
 
+    /// Makes the next attempt go to `host`, if that accepts connections.
+    pub fn starting_at(self, host: usize) -> SpreadingClient {
+        SpreadingClient { next: host.into(), ..self }
+    }
+
     /// Returns a channel to the next endpoint that accepts connections, and waits if there is none.
     /// Open a stream on it, and take another channel to resume the stream.
     pub async fn next_channel(&self) -> Channel {
@@ -77,7 +82,7 @@ impl SpreadingClient {
                 outcome => return outcome,
             }
 
-            if attempts % quorum == 0 {
+            if attempts.is_multiple_of(quorum) {
                 let pause_us = lock(&self.rng).between(BACKOFF_US * 9 / 10, BACKOFF_US * 11 / 10);
                 self.world.sleep_us(pause_us).await;
             }

@@ -15,7 +15,7 @@ use quorate::member::{NodeHandle, Running, start};
 use quorate::migration::Dialer;
 use quorate_engine::io::{Io, TaskKind, biased_select};
 use quorate_engine::runtime::shared::ExitReason;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -43,7 +43,7 @@ pub trait Process {
 
     /// Reports to the supervisor that the member is ready.
     fn report_ready(&self) -> impl Future<Output = ()> {
-        async {}
+        ready(())
     }
 
     /// Keeps reporting to the supervisor that the member is alive. Never returns.
