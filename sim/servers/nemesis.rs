@@ -116,7 +116,11 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
             world.fabric.set_slow(from, to, true);
         }
         Act::Reset { .. } => {
-            if world.fabric.reset(number) {
+            if (number >> 48).is_multiple_of(2) {
+                world.fabric.reset_tunnels_in_use(number >> 50);
+            }
+            let hits_client = (number >> 32).is_multiple_of(4) && world.connections.reset(number);
+            if hits_client || world.fabric.reset(number) {
                 recorder.fired(Fault::Reset);
                 recorder.mattered(Fault::Reset);
             }

@@ -30,6 +30,8 @@ use tokio::sync::Notify;
 const SYN_RETRY_US: u64 = 700_000;
 /// Bytes reserved for a read when the caller's buffer is full.
 const READ_BYTES_MIN: usize = 16 << 10;
+/// The first bytes that a member sends through a tunnel.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 #[derive(Clone, Copy, Default)]
 struct Link {
@@ -88,6 +90,23 @@ struct Stream {
     lost: bool,
     /// If set, one bit of the next read is flipped. This random number selects the bit.
     garbled: Option<u64>,
+    /// Whether the stream has become a tunnel. Like a client's own connection, a tunnel relies on the
+    /// checksums of TCP or TLS, so it is never garbled.
+    is_tunnel: bool,
+    /// The number of writes by the accepting end that still succeed before the stream is reset.
+    writes_until_reset: Option<u64>,
+}
+
+impl Stream {
+    /// Fails both ends, and discards the data in flight.
+    fn reset(&mut self, now: u64) {
+        for pipe in &mut self.pipes {
+            pipe.chunks.clear();
+            pipe.reset_at = Some(now);
+            pipe.readable.notify_one();
+            pipe.writable.notify_one();
+        }
+    }
 }
 
 struct State {
@@ -132,9 +151,12 @@ impl State {
         self.cut(from, to).is_none()
     }
     /// Returns a random stream that is open at both ends, if there is one. `draw` is the random
-    /// number that selects it.
+    /// number that selects it. There are few tunnels, so half of the draws prefer one.
     fn pick(&mut self, draw: u64) -> Option<&mut Stream> {
-        let used = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
+        let is_open = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
+        let wants_tunnel =
+            (draw >> 40) & 1 == 0 && self.streams.values().any(|s| s.is_tunnel && is_open(s));
+        let used = |s: &Stream| is_open(s) && (s.is_tunnel || !wants_tunnel);
         let count = self.streams.values().filter(|s| used(s)).count() as u64;
         let nth = draw.checked_rem(count)?;
         self.streams.values_mut().filter(|s| used(s)).nth(nth as usize)
@@ -317,13 +339,16 @@ impl Fabric {
         let now = self.wheel.now();
         let mut state = self.state();
         let Some(stream) = state.pick(draw) else { return false };
-        for pipe in &mut stream.pipes {
-            pipe.chunks.clear();
-            pipe.reset_at = Some(now);
-            pipe.readable.notify_one();
-            pipe.writable.notify_one();
-        }
+        stream.reset(now);
         true
+    }
+
+    /// Resets each tunnel at one of its next responses. A tunnel is idle most of the time, and a reset
+    /// would then change little.
+    pub fn reset_tunnels_in_use(&self, draw: u64) {
+        for stream in self.state().streams.values_mut().filter(|it| it.is_tunnel) {
+            stream.writes_until_reset = Some(draw % 4);
+        }
     }
 
     /// Flips one bit in a random stream, like the rare corruption that network checksums miss.
@@ -398,7 +423,7 @@ impl Fabric {
             if chunk.is_empty() {
                 pipe.chunks.pop_front();
             }
-            if let Some(draw) = stream.garbled.take() {
+            if let Some(draw) = stream.garbled.take().filter(|_| !stream.is_tunnel) {
                 let mut changed = BytesMut::from(&bytes[..]);
                 changed[(draw >> 3) as usize % take] ^= 1 << (draw & 7);
                 bytes = changed.freeze();
@@ -437,8 +462,17 @@ impl Fabric {
         let round_trip =
             self.delay(&mut state, source, sink) + self.delay(&mut state, sink, source);
         let window = state.window;
+        let is_fault_free = state.is_fault_free;
         let delay = self.delay(&mut state, source, sink);
         let stream = state.streams.get_mut(&id).expect("checked above");
+        stream.is_tunnel |= bytes.starts_with(HTTP2_PREFACE);
+        if let Some(writes) = stream.writes_until_reset.filter(|_| side == 1 && !is_fault_free) {
+            stream.writes_until_reset = writes.checked_sub(1);
+            if writes == 0 {
+                stream.reset(now);
+            }
+        }
+
         let pipe = &mut stream.pipes[side];
         if pipe.reset_at.is_some_and(|at| at <= now) {
             return Attempt::Done(Err(error(io::ErrorKind::ConnectionReset)));
@@ -579,6 +613,8 @@ async fn dial(
                         pipes: [Pipe::default(), Pipe::default()],
                         lost: false,
                         garbled: None,
+                        is_tunnel: false,
+                        writes_until_reset: None,
                     };
                     state.streams.insert(id, stream);
                     Some((back, Some(id)))
