@@ -47,7 +47,9 @@ impl Plan {
         }
 
         let mut rng = self.name.stream("plan-large");
-        if rng.chance(1, GROUPS_ONE_IN) {
+        if self.is_timed {
+            Nothing
+        } else if rng.chance(1, GROUPS_ONE_IN) {
             Groups
         } else if rng.chance(1, OBJECTS_ONE_IN) {
             pick(&mut rng, &[Keys, LeasedKeys, Leases, Roles, Backlog, Watchers])

@@ -2,14 +2,15 @@
 //! process is dead.
 //!
 //! An operation takes effect immediately, but its latency is charged to the calling task. The task
-//! later sleeps for the sum of those charges (see `process`), so a slow disk delays only its own
-//! member.
+//! sleeps for the sum of those charges before it uses the result (see `process`), so a slow disk delays
+//! only its own member.
 //!
 //! If the power fails during an operation, the process is killed at once. Nothing that the process
 //! does afterward, even in its tasks' destructors, reaches the disk or the network.
 
 use super::process::SimProcess;
 use quorate::kv::types::StorageError;
+use quorate_dst::timed::Device;
 use quorate_engine::io::{Disk, DiskLock, File, MemDisk, OpenMode};
 use quorate_storage::io::{CachedRead, Link};
 use std::collections::BTreeSet;
@@ -66,6 +67,13 @@ impl SimDisk {
             Op::Write => costs.write_us,
             Op::Open | Op::Length | Op::Rename | Op::Unlink => costs.write_us / 4,
         });
+        if matches!(op, Op::Sync | Op::SyncDir) {
+            let is_wal = path.components().any(|it| it.as_os_str() == "wal");
+            let (process, device) =
+                (&self.sim_process, if is_wal { Device::Wal } else { Device::Store });
+            process.charge_us(process.recorder.lasting_sync_us(process.host, device));
+        }
+
         let name = path.to_string_lossy();
         self.sim_process.trace(0xd0 + op as u64, bytes as u64, name.as_bytes());
         if self.disk.is_off() {

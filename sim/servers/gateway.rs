@@ -70,7 +70,7 @@ fn grpc_response(message: &[u8]) -> Response<Body> {
     Response::new(Body::new(Frames([Frame::data(data.freeze()), Frame::trailers(trailers)].into())))
 }
 
-async fn collect(mut body: Body) -> Result<Bytes, Status> {
+pub async fn collect(mut body: Body) -> Result<Bytes, Status> {
     let mut bytes = BytesMut::new();
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         bytes.put(frame?.into_data().unwrap_or_default());

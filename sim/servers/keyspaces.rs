@@ -77,25 +77,34 @@ pub async fn run(world: Arc<World>) -> Checked {
     Ok(())
 }
 
+/// Creates a keyspace, which waits for its data if it has a `load_id`. Returns it with its cluster ID.
+pub async fn create(
+    client: &Client,
+    name: String,
+    copies: u64,
+    load_id: Option<u64>,
+) -> (Keyspace, u64) {
+    let (to_load, load_id) = (load_id.is_some(), load_id.unwrap_or(0));
+    let request = &own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
+    let world = &client.world;
+    let create = |channel| async move {
+        let created = KeyspacesClient::new(channel).create(request.clone()).await?;
+        let node = world.hosts().find_map(|host| world.node(host));
+        let node = node.ok_or_else(|| Status::unavailable("no member is running"))?;
+        Ok((node.cluster_id(), created.into_inner().cluster_id))
+    };
+    let (cluster, id) = client.retry_anywhere("create", create).await.0;
+
+    let group = (1..GROUPS_MAX).map(GroupId).find(|it| keyspace_id(cluster, *it).0 == id);
+    let group = group.expect("a keyspace's cluster ID is derived from its group");
+    (Keyspace { name: request.name.clone(), group, is_placed: copies > 0 }, id)
+}
+
 impl Administrator {
-    /// Creates a keyspace, and returns it with its cluster ID.
     async fn create(&mut self, to_load: bool) -> (Keyspace, u64) {
         self.created += 1;
-        let (name, copies, load_id) =
-            (format!("work-{}", self.created), self.replicas, self.created);
-        let request =
-            &own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
-        let world = &self.client.world;
-        let create = |channel| async move {
-            let created = KeyspacesClient::new(channel).create(request.clone()).await?;
-            let node = world.hosts().find_map(|host| world.node(host));
-            let node = node.ok_or_else(|| Status::unavailable("no member is running"))?;
-            Ok((node.cluster_id(), created.into_inner().cluster_id))
-        };
-        let (cluster, id) = self.client.retry_anywhere("create", create).await.0;
-        let group = (1..GROUPS_MAX).map(GroupId).find(|it| keyspace_id(cluster, *it).0 == id);
-        let group = group.expect("a keyspace's cluster ID is derived from its group");
-        (Keyspace { name: request.name.clone(), group, is_placed: copies > 0 }, id)
+        let load_id = to_load.then_some(self.created);
+        create(&self.client, format!("work-{}", self.created), self.replicas, load_id).await
     }
 
     async fn move_replicas(&self, keyspace: &Keyspace) {

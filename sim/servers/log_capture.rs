@@ -21,6 +21,16 @@ pub struct LogCounts {
     installs: AtomicU64,
     /// For each machine, its latest report of a damaged log entry that it cannot repair yet.
     missing_entries: Mutex<BTreeMap<usize, String>>,
+    transfers: Mutex<Vec<Transfer>>,
+}
+
+/// A transfer of leadership that a member has begun.
+pub struct Transfer {
+    pub at_us: u64,
+    /// Whether it concerns a named keyspace.
+    pub is_named: bool,
+    /// The ID of the next leader.
+    pub to: String,
 }
 
 impl LogCounts {
@@ -39,6 +49,9 @@ impl LogCounts {
     /// repair until certain members answer.
     pub fn take_missing_entries(&self) -> BTreeMap<usize, String> {
         std::mem::take(&mut lock(&self.missing_entries))
+    }
+    pub fn take_transfers(&self) -> Vec<Transfer> {
+        std::mem::take(&mut lock(&self.transfers))
     }
     /// Returns the number of cluster ID mismatches that `host` has logged.
     pub fn refused_by(&self, host: usize) -> u64 {
@@ -81,6 +94,10 @@ impl Subscriber for Log {
             && let Some(host) = host
         {
             lock(&self.log_counts.missing_entries).insert(host, line.message.clone());
+        }
+        if let Some((_, to)) = line.message.split_once(" starts to transfer leadership to ") {
+            let (at_us, is_named) = (self.recorder.now_us(), line.fields.contains(" keyspace="));
+            lock(&self.log_counts.transfers).push(Transfer { at_us, is_named, to: to.to_owned() });
         }
         if line.message == "applied snapshot" {
             self.log_counts.installs.fetch_add(1, Ordering::Relaxed);

@@ -59,6 +59,7 @@ mod session;
 mod spreading;
 mod tasks;
 mod tenants;
+mod timed;
 mod timeouts;
 mod timer_wheel;
 mod unknown_peer;
@@ -91,12 +92,13 @@ type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
 /// The parts that run one cluster at a time.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 6] = [
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 7] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
     (Part::Copies, copies::plan, |world| Box::pin(copies::run(world))),
     (Part::Application, application::plan, |world| Box::pin(application::run(world))),
+    (Part::Timed, Plan::clone, |world| Box::pin(timed::run(world))),
     (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
 ];
 
@@ -118,6 +120,7 @@ pub fn self_check() {
     copies::self_check();
     migration::self_check();
     timeouts::self_check();
+    timed::self_check();
     clean_stop::self_check();
 }
 

@@ -167,6 +167,9 @@ impl Fabric {
     pub fn new(plan: &Plan, recorder: Arc<Recorder>) -> Arc<Fabric> {
         let mut shape = plan.stream("streams-shape");
         let window = [4 << 10, 64 << 10, 1 << 20][shape.below(3) as usize];
+
+        // A small window limits the throughput of a distant link, which the bounds leave out.
+        let window = if plan.is_timed { 1 << 20 } else { window };
         let hosts = plan.members;
         Arc::new(Fabric {
             plan: plan.clone(),
@@ -205,7 +208,7 @@ impl Fabric {
             self.recorder.mattered(Fault::HeldMessage);
             us += std::mem::take(&mut state.links[at].held_us);
         }
-        us * 1_000
+        (us + self.recorder.lasting_message_us((from, to), &mut state.rng)) * 1_000
     }
 
     /// Heals all links and disables tail latency. Streams that were already damaged stay damaged.

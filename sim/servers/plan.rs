@@ -158,7 +158,7 @@ pub fn plan(seed: &Seed) -> Plan {
 fn allows(plan: &quorate_dst::plan::Plan, fault: Fault) -> bool {
     let members_min =
         if DAMAGES.contains(&fault) { 3 } else { 1 + usize::from(NEEDS_PEER.contains(&fault)) };
-    FAULTS.contains(&fault) && plan.members >= members_min
+    (FAULTS.contains(&fault) || fault.is_lasting()) && plan.members >= members_min
 }
 
 /// The clusters that a seed may run, one after another. With the suffix `/only:N`, it runs only the
@@ -173,12 +173,16 @@ pub enum Part {
     Copies,
     Application,
     Timeouts,
+    /// A timed run, which has no other part. The suffix `/timed:1` selects it.
+    Timed,
 }
 
 const ONLY: &str = "only";
 
 pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
+        (_, Part::Timed) => plan.is_timed,
+        _ if plan.is_timed => false,
         (Some(only), _) if only <= Part::Timeouts as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),

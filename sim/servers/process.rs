@@ -10,6 +10,7 @@ use crate::checkers::invariants::is_corrupted;
 use madsim::runtime::{Handle, NodeHandle};
 use quorate_dst::broken;
 use quorate_dst::faults::Fault;
+use quorate_dst::timed::NEVER_US;
 use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -39,6 +40,10 @@ pub struct SimProcess {
     node: NodeHandle,
     dead: AtomicBool,
     debt_us: AtomicU64,
+    /// When the core began a disk operation that never ends, until someone asks. Otherwise 0.
+    core_hang_us: AtomicU64,
+    /// The number of faults that have paused the process.
+    pauses: AtomicU64,
     pub slow_disk: AtomicBool,
     hold: Arc<Hold>,
     /// Notifies the world that the power failed during a disk operation. It is called at most once.
@@ -62,6 +67,8 @@ impl SimProcess {
             node,
             dead: AtomicBool::new(false),
             debt_us: AtomicU64::new(0),
+            core_hang_us: AtomicU64::new(0),
+            pauses: AtomicU64::new(0),
             slow_disk: AtomicBool::new(false),
             hold: Arc::default(),
             power,
@@ -88,10 +95,11 @@ impl SimProcess {
     }
 
     pub fn pause(&self) {
+        self.pauses.fetch_add(1, Ordering::Relaxed);
         Handle::current().pause(self.node.id());
     }
     pub fn resume(&self) {
-        if !self.is_dead() {
+        if self.pauses.fetch_sub(1, Ordering::Relaxed) == 1 && !self.is_dead() {
             Handle::current().resume(self.node.id());
         }
     }
@@ -100,6 +108,10 @@ impl SimProcess {
         let slow = self.slow_disk.load(Ordering::Relaxed);
         let us = if slow { us * SLOW_TIMES + SLOW_MORE_US } else { us };
         self.debt_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    pub fn take_core_hang_us(&self) -> Option<u64> {
+        Some(self.core_hang_us.swap(0, Ordering::Relaxed)).filter(|at_us| *at_us > 0)
     }
 
     pub fn trace(&self, kind: u64, number: u64, what: &[u8]) {
@@ -151,6 +163,7 @@ impl Tasks for SimTasks {
             TaskKind::Dedicated => {
                 self.sim_process.spawn(DedicatedTask {
                     sim_process: self.sim_process.clone(),
+                    is_core: name == "core",
                     task,
                     sleep: None,
                 });
@@ -200,6 +213,7 @@ fn detect_busy_loop(
 /// disk operations that it performed.
 struct DedicatedTask {
     sim_process: Arc<SimProcess>,
+    is_core: bool,
     task: BoxFuture<()>,
     sleep: Option<Sleep>,
 }
@@ -219,7 +233,12 @@ impl Future for DedicatedTask {
             if polled.is_ready() || debt < DEBT_MIN_US {
                 return polled;
             }
-            self.sleep = Some(self.sim_process.recorder.wheel.sleep_us(debt));
+
+            let SimProcess { recorder, core_hang_us, .. } = &*self.sim_process;
+            if self.is_core && debt >= NEVER_US {
+                core_hang_us.store(recorder.now_us(), Ordering::Relaxed);
+            }
+            self.sleep = Some(recorder.wheel.sleep_us(debt.min(NEVER_US)));
         }
     }
 }

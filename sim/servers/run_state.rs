@@ -9,8 +9,10 @@ use quorate_dst::faults::{Counters, Fault};
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::trace::names::MemberNames;
 use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes, text};
+use quorate_dst::timed::{Device, LastingFaults};
+use quorate_raft::types::prng::Prng;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Maximum number of lines kept for a failure report or an event log.
 const LINES_MAX: usize = 200_000;
@@ -33,6 +35,8 @@ pub struct Recorder {
     pub coverage: Mutex<Coverage>,
     counters: Mutex<Counters>,
     broken: Mutex<Option<Violation>>,
+    /// The lasting faults of a timed run, by which the disks and the network delay their work.
+    pub lasting_faults: OnceLock<LastingFaults>,
 }
 
 impl Recorder {
@@ -49,6 +53,7 @@ impl Recorder {
             counters: Mutex::default(),
             coverage: Mutex::default(),
             broken: Mutex::new(None),
+            lasting_faults: OnceLock::new(),
         })
     }
 
@@ -96,6 +101,22 @@ impl Recorder {
     }
     pub fn mattered(&self, fault: Fault) {
         lock(&self.counters).mattered(fault);
+    }
+
+    /// Returns by how much the lasting faults delay a sync that begins now.
+    pub fn lasting_sync_us(&self, host: usize, device: Device) -> u64 {
+        let faults = self.lasting_faults.get().into_iter();
+        self.count_delays(faults.flat_map(|it| it.sync_delays(host, device, self.now_us())))
+    }
+
+    /// Returns by how much the lasting faults delay a message that is sent now.
+    pub fn lasting_message_us(&self, link: (usize, usize), rng: &mut Prng) -> u64 {
+        let Some(faults) = self.lasting_faults.get() else { return 0 };
+        self.count_delays(faults.message_delays(link, self.now_us(), rng.next_u64()))
+    }
+
+    fn count_delays(&self, delays: impl Iterator<Item = (Fault, u64)>) -> u64 {
+        delays.inspect(|(fault, _)| self.mattered(*fault)).map(|(_, us)| us).sum()
     }
 
     /// Records the first violation. The run ends soon afterward.

@@ -90,6 +90,10 @@ quorate_dst::rules! {
     "replica-leases": "a replica's leases equal the model's",
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
+    "renewal-ignored": "a lease does not expire if a renewal has reached its leader in time",
+    "readyz-wrong": "a member that serves no write or no read for several seconds does not always call itself ready",
+    "diagnosis-missing": "`diagnose` names each lasting fault and its member",
+    "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",
     "gives-up-early": "a slow cluster with a fitting election timeout serves each request at its first attempt, and its members stop cleanly",
     "waits-without-leader": "a keep-alive or watch stream that requires a leader ends three election timeouts after its member has lost the leader",
     "held-lease-lost": "while a quorum keeps its leader, a client with all endpoints keeps its leases although one member fails or is cut off",

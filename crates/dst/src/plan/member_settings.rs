@@ -28,6 +28,10 @@ impl Plan {
     /// Returns a member's heartbeat interval in microseconds, and its election timeout in ticks.
     pub fn timeouts_of(&self, node: NodeId) -> (u64, u32) {
         let usual @ (tick_us, ticks) = (self.tick_us, self.election_ticks);
+        if self.is_timed {
+            return usual;
+        }
+
         let values = [
             usual,
             (tick_us, ticks * 3 / 4),

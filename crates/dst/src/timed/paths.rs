@@ -220,6 +220,9 @@ impl Paths<'_> {
         let of_candidate = |&candidate: &usize| {
             let pre_vote_us = self.step_us(candidate) + self.round_us(candidate, false);
             let vote_us = self.sync_us(candidate) + self.round_us(candidate, true);
+
+            // The winner saves what it has heard of its peers' WALs, beside its store.
+            let vote_us = vote_us + self.checkpoint_us(candidate);
             2 * pre_vote_us + vote_us
         };
         self.present.iter().map(of_candidate).max().unwrap_or(NEVER_US).min(NEVER_US)

@@ -45,10 +45,12 @@ impl Plan {
         self.branch_end_us = 0;
 
         // Large values fill the space for unsaved writes while a store's disk is stalled.
-        self.value_bytes_max = pick(rng, &[64, 1_000, 8 << 10]);
+        self.value_bytes_max = pick(rng, &[64, 1_000, 16 << 10]);
+        self.wal_tail_bytes = self.wal_tail_bytes.min(64 << 10);
         self.clients = self.clients.min(3);
         self.keepers = 0;
         self.think_us = 3 * self.tick_us;
+        self.has_own_deadlines = false;
         self.timeout_us = self.request_timeout_us() + 3 * self.election_us();
     }
 

@@ -49,8 +49,10 @@ impl<A: Application> World<A> {
         }
         let until_us = self.now_us + down_us.min(SILENCE_US);
         self.net.vanish(member, until_us);
-        self.crash(member, down_us, Fault::HalfOpen);
+
+        // The old connections end before the restart, even if both are due at the same time.
         self.at(until_us, Event::Act { act: Act::Silence { member } });
+        self.crash(member, down_us, Fault::HalfOpen);
     }
 
     /// Makes the process stop reading from its sockets, while it keeps sending.

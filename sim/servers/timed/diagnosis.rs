@@ -1,0 +1,182 @@
+//! Checks that `diagnose` names each lasting fault and its member, and blames nobody else.
+
+use super::{TimedRun, readiness, requests};
+use crate::checkers::invariants::control::control;
+use crate::isolation::lock;
+use crate::plan::{MS, SECOND};
+use crate::servers::connections::authority;
+use crate::servers::retry::Client;
+use crate::servers::tasks;
+use quorate::api::diagnosis::report::{EndpointReport, merge};
+use quorate::api::diagnosis::{Diagnosis, Finding};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::kv::types::GroupId;
+use quorate_dst::ensure;
+use quorate_dst::faults::Fault;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::timed::{Judge, LastingFault, Unmasked};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+
+/// `diagnose` calls a sync slow beyond this.
+const SLOW_SYNC_US: u64 = 50 * MS;
+/// This many elections are a finding.
+const ELECTIONS_FREQUENT: u64 = 5;
+/// The default `--command-timeout`, in default election timeouts.
+const COMMAND_ELECTIONS: u64 = 5;
+/// The findings about a member whose peers do not reach it.
+const UNCONNECTED: &[&str] = &["disconnected", "peer-disconnected", "unreachable", "no-quorum"];
+
+/// Asks one member as `ctl diagnose` does.
+async fn survey(run: Arc<TimedRun>, host: usize) -> EndpointReport {
+    let world = &run.world;
+    let timeout_us = COMMAND_ELECTIONS * world.plan.election_us();
+    let client = Client::with_timeout(world.clone(), &format!("survey-{host}"), timeout_us);
+    let endpoint = format!("http://{}", authority(host));
+
+    let page = async { readiness::get(world, host, "/metrics").await.ok_or(Status::unknown("")) };
+    let metrics = client.attempt(page).await.map(|(_, text)| text).unwrap_or_default();
+
+    let mut maintenance = MaintenanceClient::new(client.channel(host));
+    let status = match client.attempt(maintenance.status(pb::StatusRequest {})).await {
+        Ok(status) => status.into_inner(),
+        Err(why) => {
+            return EndpointReport { metrics, ..EndpointReport::failed(&endpoint, why.message()) };
+        }
+    };
+
+    let began_us = run.now_us();
+    let reads =
+        status.leader != 0 && client.attempt(requests::read(client.channel(host))).await.is_ok();
+    let read = reads.then(|| Duration::from_micros(run.now_us() - began_us));
+
+    let mut cluster = ClusterClient::new(client.channel(host));
+    let list = client.attempt(cluster.member_list(pb::MemberListRequest { linearizable: false }));
+    let member_list = list.await.map(|it| it.into_inner().members).unwrap_or_default();
+
+    let status = Ok(status);
+    EndpointReport { endpoint, status, read, metrics, member_list, upgrade: None, keyspaces: None }
+}
+
+pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
+    let began_us = run.now_us();
+    let surveys = Vec::from_iter(run.world.hosts().map(|it| tasks::spawn(survey(run.clone(), it))));
+    let mut reports = Vec::new();
+    for survey in surveys {
+        reports.push(survey.await.expect("the task is not aborted"));
+    }
+    let found = Diagnosis::of(&merge(reports), None).problems;
+    run.world.recorder.note(|| format!("diagnose finds {found:?}"));
+
+    let mut judge = lock(&run.judge);
+    let groups = [GroupId::ROOT, run.keyspace.group];
+    let elections = groups.map(|group| judge.elections(group)).into_iter().max().unwrap_or(0);
+    let is_away = |host| !judge.was_present(host, began_us, run.now_us());
+    let absent = Vec::from_iter(run.world.hosts().filter(|host| is_away(*host)));
+    check_explained(&found, &judge.faults.0, &absent, elections)?;
+
+    for lasting in judge.faults.0.clone().iter().filter(|it| is_problem(it)) {
+        let is_known = is_understood(&judge, lasting, began_us);
+        let checked = check_named(&found, lasting, is_known);
+        match is_known {
+            true => checked?,
+            false => judge.defer(Unmasked::Diagnosis, checked),
+        }
+    }
+    Ok(())
+}
+
+/// Distance is no fault, and a delay matters only from the threshold of a slow sync on.
+fn is_problem(lasting: &LastingFault) -> bool {
+    match lasting.fault {
+        Fault::DistantLink => false,
+        Fault::CrashLoop => true,
+        _ => lasting.delay_us > SLOW_SYNC_US,
+    }
+}
+
+/// Returns whether `diagnose` has a check for the fault, and the members have had time to observe it.
+fn is_understood(judge: &Judge, lasting: &LastingFault, now_us: u64) -> bool {
+    let is_alone = judge.faults.0.len() == 1;
+    let have_run = lasting.members.iter().all(|it| judge.was_present(*it, lasting.from_us, now_us));
+    match lasting.fault {
+        Fault::SlowWal => is_alone && have_run && lasting.delay_us < SECOND,
+        Fault::CutLink => is_alone,
+        _ => false,
+    }
+}
+
+fn names(finding: &Finding, host: usize) -> bool {
+    finding.problem.split(|it: char| !it.is_alphanumeric()).any(|word| word == format!("m{host}"))
+}
+
+fn check_named(found: &[Finding], lasting: &LastingFault, is_known: bool) -> Checked {
+    let kinds = match lasting.fault {
+        Fault::CutLink | Fault::LossyLink => UNCONNECTED,
+        Fault::CrashLoop => &["unreachable"],
+        Fault::Starved => &[],
+        _ => &["slow-fsync"],
+    };
+    let is_about = |it: &Finding| lasting.members.iter().any(|host| names(it, *host));
+
+    ensure!(
+        found.iter().any(|it| kinds.contains(&it.kind) && is_about(it)),
+        "diagnosis-missing",
+        "diagnose does not name {lasting}{}; it finds {found:?}",
+        if is_known { "" } else { ", for which it has no check" }
+    );
+    Ok(())
+}
+
+fn check_explained(
+    found: &[Finding],
+    faults: &[LastingFault],
+    absent: &[usize],
+    elections: u64,
+) -> Checked {
+    let can_slow_syncs = |it: &&LastingFault| it.device().is_some() || it.fault == Fault::Starved;
+    let is_troubled = !absent.is_empty() || faults.iter().any(|it| it.delay_us > SLOW_SYNC_US);
+
+    for finding in found {
+        let is_explained = match finding.kind {
+            "slow-fsync" => {
+                let mut members = faults.iter().filter(can_slow_syncs).flat_map(|it| &it.members);
+                members.any(|host| names(finding, *host))
+            }
+            "frequent-elections" => elections >= ELECTIONS_FREQUENT,
+            "no-leader" | "catching-up" | "not-serving" => is_troubled,
+            kind => is_troubled && (UNCONNECTED.contains(&kind) || kind.starts_with("keyspace-")),
+        };
+        ensure!(
+            is_explained,
+            "diagnosis-wrong",
+            "diagnose finds {finding:?}, which no fault explains: {faults:?}"
+        );
+    }
+    Ok(())
+}
+
+pub fn self_check() {
+    let slow_wal = [LastingFault {
+        fault: Fault::SlowWal,
+        members: vec![1],
+        links: Vec::new(),
+        from_us: 0,
+        delay_us: 300 * MS,
+        gap_us: 0,
+    }];
+    let blaming = |host: usize| {
+        let problem = format!("m{host} has a slow disk");
+        [Finding { kind: "slow-fsync", problem, remedy: String::new() }]
+    };
+
+    control("diagnosis-missing", |corrupt| {
+        check_named(&blaming(if corrupt { 2 } else { 1 }), &slow_wal[0], true)
+    });
+    control("diagnosis-wrong", |corrupt| {
+        check_explained(&blaming(if corrupt { 2 } else { 1 }), &slow_wal, &[], 1)
+    });
+}

@@ -1,0 +1,133 @@
+//! Injects a timed run's faults. The disks and the network add the lasting delays by themselves.
+
+use super::{POLL_US, TimedRun};
+use crate::isolation::lock;
+use crate::servers::tasks;
+use crate::servers::world::{Role, World};
+use quorate::api::proto::etcdserverpb::MoveLeaderRequest;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_dst::faults::Fault;
+use quorate_dst::timed::{Absence, Disturbance, Judge, LastingFault, Target, script};
+use std::sync::Arc;
+
+pub(super) fn spawn(run: &Arc<TimedRun>) {
+    let faults = lock(&run.judge).faults.clone();
+    if !run.keyspace.is_placed {
+        for disturbance in script(&run.world.plan, &faults) {
+            tasks::spawn(disturb(run.clone(), disturbance));
+        }
+    }
+    for lasting in faults.0 {
+        tasks::spawn(begin(run.clone(), lasting));
+    }
+}
+
+/// Tells the judge of the members whose cores have begun to wait for ever.
+pub(super) fn observe_members(world: &World, judge: &mut Judge) {
+    for host in world.hosts() {
+        if let Some(at_us) = world.member_process(host).and_then(|it| it.take_core_hang_us()) {
+            judge.on_absence(at_us, host, Absence::Hung);
+        }
+    }
+}
+
+async fn begin(run: Arc<TimedRun>, lasting: LastingFault) {
+    let world = &run.world;
+    world.recorder.wheel.sleep_until(lasting.from_us * 1_000).await;
+    world.recorder.note(|| format!("a lasting fault begins: {lasting}"));
+    world.recorder.fired(lasting.fault);
+
+    match lasting.fault {
+        Fault::CutLink => {
+            lasting.links.iter().for_each(|it| world.fabric.cut(it.0, it.1, Fault::CutLink));
+        }
+        Fault::Starved => starve(&run, &lasting).await,
+        _ => {}
+    }
+}
+
+async fn starve(run: &TimedRun, lasting: &LastingFault) {
+    let world = &run.world;
+    while !world.is_quiet() {
+        let processes = lasting.members.iter().filter_map(|host| world.member_process(*host));
+        let processes = Vec::from_iter(processes);
+
+        processes.iter().for_each(|process| process.pause());
+        world.recorder.mattered(Fault::Starved);
+        world.sleep_us(lasting.delay_us).await;
+
+        processes.iter().for_each(|process| process.resume());
+        world.sleep_us(lasting.gap_us).await;
+    }
+}
+
+async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
+    let Disturbance { at_us, fault, target, for_us } = disturbance;
+    let world = &run.world;
+    world.recorder.wheel.sleep_until(at_us * 1_000).await;
+
+    let host = match target {
+        Target::Leader => world.leader().unwrap_or(0),
+        Target::Member(host) => host,
+    };
+
+    // A member that is already away stays as it is, except that its crash loop continues.
+    let Some(process) = world.member_process(host) else { return };
+    world.recorder.check(run.observe());
+    if fault != Fault::CrashLoop {
+        let mut judge = lock(&run.judge);
+        if !judge.was_present(host, at_us, at_us) {
+            return;
+        }
+        judge.on_single_event();
+    }
+    world.recorder.note(|| format!("{host} gets the fault {} for {for_us} us", fault.name()));
+    let counted = if fault == Fault::RollingRestart { Fault::Stop } else { fault };
+    world.recorder.fired(counted);
+    world.recorder.mattered(counted);
+
+    let leave = |how| lock(&run.judge).on_absence(run.now_us(), host, how);
+    match fault {
+        Fault::Transfer => return transfer(&run, host).await,
+        Fault::Pause => {
+            leave(Absence::Silent);
+            process.pause();
+            world.sleep_us(for_us).await;
+            process.resume();
+            if !process.is_dead() {
+                lock(&run.judge).on_return(run.now_us(), host);
+            }
+            return;
+        }
+        Fault::RollingRestart => {
+            leave(Absence::Stopping);
+            world.terminate(host);
+            while !process.is_dead() {
+                world.sleep_us(POLL_US).await;
+            }
+            leave(Absence::Closed);
+        }
+        _ => {
+            let loses_power = fault == Fault::HalfOpen;
+            leave(if loses_power { Absence::Silent } else { Absence::Closed });
+            world.kill(host, loses_power);
+        }
+    }
+
+    world.sleep_us(for_us).await;
+    if !world.is_quiet() && world.with(host, |machine| machine.process.is_none()) {
+        world.start(host, Role::Operated);
+        lock(&run.judge).on_return(run.now_us(), host);
+    }
+}
+
+/// The judge learns of the transfer from the leader's log output. The request itself may fail.
+async fn transfer(run: &TimedRun, to: usize) {
+    let (Some(leader), Some(id)) = (run.world.leader(), run.world.with(to, |it| it.member)) else {
+        return;
+    };
+    let mut maintenance = MaintenanceClient::new(run.client.channel(leader));
+    let moved = run.client.attempt(maintenance.move_leader(MoveLeaderRequest { target_id: id.0 }));
+    let outcome = moved.await.map(drop);
+    run.world.recorder.note(|| format!("{leader} answers move-leader to {to}: {outcome:?}"));
+}

@@ -1,0 +1,250 @@
+//! A timed run of whole servers, as `quorate_dst::timed` describes it.
+//!
+//! `faults` injects the faults. `requests`, `watches` and `leases` are the clients, of which each member
+//! has its own. `readiness` and `diagnosis` check what an operator is told meanwhile.
+
+mod diagnosis;
+mod faults;
+mod leases;
+mod readiness;
+mod requests;
+mod watches;
+
+use super::retry::Client;
+use super::rpc::Channel;
+use super::select::{First, race};
+use super::world::{Keyspace, Role, World};
+use super::{flags, keyspaces, operator, tasks};
+use crate::isolation::lock;
+use crate::plan::{MS, Plan, SECOND, pick};
+use quorate::kv::types::GroupId;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::timed::{Demand, Judge, LastingFaults, Request, RequestEnd, Timing};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use tonic::{Code, Status};
+
+/// The interval at which the members' leaders are read.
+const POLL_US: u64 = 10 * MS;
+
+/// These flags make requests wait or fail by design.
+const LIMITING_FLAGS: [&str; 4] = [
+    "max-concurrent-streams",
+    "auth-token-ttl",
+    "keyspace-lost-after",
+    "auto-compaction-retention",
+];
+
+struct TimedRun {
+    world: Arc<World>,
+    client: Client,
+    /// The keyspace that the clients use.
+    keyspace: Keyspace,
+    has_auth: bool,
+    judge: Mutex<Judge>,
+    watches: watches::Watches,
+    readiness: readiness::Record,
+}
+
+pub fn self_check() {
+    diagnosis::self_check();
+    leases::self_check();
+    readiness::self_check();
+}
+
+/// In this tier, each timer takes at least a millisecond.
+fn timing(plan: &Plan) -> Timing {
+    Timing {
+        link_us: plan.delay.min_us + 2 * plan.delay.mean_us + 2 * MS,
+        // A new connection takes two more round trips.
+        client_us: 15 * MS,
+        step_us: POLL_US / 5,
+        apply_us: 4 * MS,
+        sync_us: 4 * plan.write_us + plan.sync_us + 2 * MS,
+        // The old segment's seal, the new one's header, and the directory.
+        syncs_in_a_row: 3,
+        redial_us: plan.election_us(),
+        healthy_us: 5 * SECOND,
+        ..Timing::of(plan)
+    }
+}
+
+pub async fn run(world: &Arc<World>) -> Checked {
+    let faults = LastingFaults::of(&world.plan);
+    world.recorder.lasting_faults.set(faults.clone()).expect("a timed run has one cluster");
+    for host in world.hosts() {
+        let mut flags = flags::drawn(&world.plan, host);
+        flags.retain(|name, _| !LIMITING_FLAGS.contains(name));
+        world.with(host, |machine| machine.flags = flags);
+        world.start(host, Role::Operated);
+    }
+
+    let run = Arc::new(world.finish("the cluster's start", TimedRun::prepare(world, faults)).await);
+    for host in world.hosts() {
+        tasks::spawn(requests::send(run.clone(), host));
+        tasks::spawn(watches::watch(run.clone(), host));
+        tasks::spawn(leases::hold(run.clone(), host));
+        tasks::spawn(readiness::probe(run.clone(), host));
+    }
+    tasks::spawn(leases::abandon(run.clone()));
+    faults::spawn(&run);
+
+    while world.recorder.now_us() < world.plan.chaos_us && !world.recorder.is_broken() {
+        world.sleep_us(POLL_US).await;
+        run.observe()?;
+        lock(&run.judge).check_vacancies(world.recorder.now_us())?;
+        watches::check_overdue(&run)?;
+    }
+    if world.recorder.is_broken() {
+        return Ok(());
+    }
+
+    let observer = async {
+        loop {
+            world.sleep_us(POLL_US).await;
+            world.recorder.check(run.observe());
+        }
+    };
+    let First::A(diagnosed) = race(diagnosis::check(&run), observer).await;
+    world.quiet.store(true, Relaxed);
+
+    diagnosed?;
+    readiness::check(&run)?;
+    lock(&run.judge).check_masking()
+}
+
+impl TimedRun {
+    /// Waits until the cluster serves, and gives some runs a named keyspace or auth.
+    async fn prepare(world: &Arc<World>, faults: LastingFaults) -> TimedRun {
+        let client = Client::with_timeout(world.clone(), "timed", world.plan.timeout_us);
+        let rng = &mut world.plan.stream("timed-keyspace");
+
+        // The bounds assume a replica on every member, which makes no difference only without faults.
+        let can_be_placed = faults.0.is_empty() && world.plan.members > 1;
+        let keyspace = match pick(rng, &[None, None, Some(0), Some(1)]) {
+            None => Keyspace::default(),
+            Some(replicas) => {
+                let replicas = if can_be_placed { replicas } else { 0 };
+                keyspaces::create(&client, "timed".to_owned(), replicas, None).await.0
+            }
+        };
+
+        let has_auth = keyspace.group == GroupId::ROOT && rng.chance(1, 4);
+        if has_auth {
+            world.needs_login.store(true, Relaxed);
+            client.retry_anywhere("enable auth", operator::enable_auth).await;
+        }
+
+        let run = TimedRun {
+            world: world.clone(),
+            client,
+            keyspace,
+            has_auth,
+            judge: Mutex::new(Judge::new(timing(&world.plan), faults)),
+            watches: watches::Watches::new(world.plan.members),
+            readiness: readiness::Record::default(),
+        };
+        for host in world.hosts() {
+            run.client.retry("read", &[host], |_| requests::read(run.channel(host))).await;
+        }
+        run
+    }
+
+    fn now_us(&self) -> u64 {
+        self.world.recorder.now_us()
+    }
+
+    fn channel(&self, host: usize) -> Channel {
+        let channel = self.client.channel(host);
+        match self.keyspace.group {
+            GroupId::ROOT => channel,
+            _ => channel.within(&self.keyspace.name),
+        }
+    }
+
+    /// Tells the judge of the transfers, hung members and leaders since the last call.
+    fn observe(&self) -> Checked {
+        let (world, mut judge) = (&self.world, lock(&self.judge));
+        faults::observe_members(world, &mut judge);
+
+        for transfer in world.log_counts.take_transfers() {
+            let group = if transfer.is_named { self.keyspace.group } else { GroupId::ROOT };
+            let is_target = |host: &usize| {
+                world.with(*host, |it| it.member.is_some_and(|id| id.to_string() == transfer.to))
+            };
+            if let Some(to) = world.hosts().find(is_target) {
+                judge.on_transfer(transfer.at_us, group, to);
+            }
+        }
+
+        for group in [GroupId::ROOT, self.keyspace.group] {
+            let leadership = |host| {
+                let node = world.node(host)?.of_group(group)?;
+                (node.status().leader == node.member_id()).then_some((node.raft_term(), host))
+            };
+            judge.on_leader(self.now_us(), group, world.hosts().filter_map(leadership).max())?;
+        }
+        Ok(())
+    }
+
+    /// Describes a request to the clients' keyspace that ends now.
+    fn request(&self, what: &str, host: usize, demands: &[Demand], began_us: u64) -> Request {
+        // A member without a replica forwards the request. A client may have to log in first.
+        let mut demands = demands.to_vec();
+        demands.extend(self.keyspace.is_placed.then_some(Demand::Read));
+        demands.extend([Demand::Write, Demand::Read].into_iter().filter(|_| self.has_auth));
+
+        Request {
+            what: what.to_owned(),
+            group: self.keyspace.group,
+            member: host,
+            demands,
+            began_us,
+            ended_us: self.now_us(),
+            end: RequestEnd::Served,
+            stages: Vec::new(),
+        }
+    }
+
+    fn judge(&self, request: &Request) {
+        if self.world.is_quiet() {
+            return;
+        }
+
+        let checked = self.observe().and_then(|()| lock(&self.judge).check_request(request));
+        self.world.recorder.check(checked);
+    }
+
+    /// Makes a call, and judges it. Returns the response if there is one.
+    async fn call<T>(
+        &self,
+        (what, host, demands): (&str, usize, &[Demand]),
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Option<T> {
+        let began_us = self.now_us();
+        let outcome = race(call, self.world.sleep_us(self.world.plan.timeout_us)).await;
+
+        let (end, response) = match outcome {
+            First::A(Ok(response)) => (RequestEnd::Served, Some(response)),
+            First::A(Err(status)) => (self.end_of(host, &status), None),
+            First::B(()) => (RequestEnd::Unanswered, None),
+        };
+        let request = Request { end, ..self.request(what, host, demands, began_us) };
+        self.world
+            .recorder
+            .note(|| format!("{host} ends {what} of {began_us} us: {:?}", request.end));
+        self.readiness.on_request(&request);
+        self.judge(&request);
+        response
+    }
+
+    /// A restarted member may have forgotten the client's token, which then logs in again.
+    fn end_of(&self, host: usize, status: &Status) -> RequestEnd {
+        let is_about_token = matches!(status.code(), Code::Unauthenticated | Code::InvalidArgument);
+        if self.has_auth && is_about_token {
+            self.channel(host).forget_token();
+            return RequestEnd::Served;
+        }
+        RequestEnd::Failed(format!("{:?}", status.message()))
+    }
+}

@@ -1,0 +1,137 @@
+//! Checks that `/readyz` is true of what a member's clients get.
+//!
+//! It must succeed, and end, as soon as a read must. It must not succeed all the while that the member
+//! serves no write, or no read.
+
+use super::TimedRun;
+use crate::checkers::invariants::control::control;
+use crate::isolation::lock;
+use crate::plan::SECOND;
+use crate::servers::select::{First, race};
+use crate::servers::world::World;
+use crate::servers::{direct, gateway, tasks};
+use quorate::kv::types::GroupId;
+use quorate_dst::ensure;
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::timed::{Demand, Request, RequestEnd, Unmasked, millis};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use tonic::body::Body;
+
+/// A broken connection can lose a single write of a member that is ready.
+const FAILURES_IN_A_ROW: usize = 4;
+
+/// Whether each request that began at some time has succeeded.
+type Outcomes = BTreeMap<u64, bool>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Probe,
+    Read,
+    Write,
+}
+
+/// The outcomes in the default keyspace, by member.
+#[derive(Default)]
+pub(super) struct Record(Mutex<BTreeMap<(usize, Kind), Outcomes>>);
+
+impl Record {
+    pub fn on_request(&self, request: &Request) {
+        let kind = match request.demands[0] {
+            _ if request.group != GroupId::ROOT => return,
+            Demand::Read => Kind::Read,
+            Demand::Write => Kind::Write,
+            _ => return,
+        };
+        self.add(kind, request);
+    }
+
+    fn add(&self, kind: Kind, request: &Request) {
+        let is_served = request.end == RequestEnd::Served;
+        lock(&self.0)
+            .entry((request.member, kind))
+            .or_default()
+            .insert(request.began_us, is_served);
+    }
+}
+
+/// Returns the status and the text of an HTTP page. It uses no connection, because the metrics
+/// include figures of the real process, which must stay out of the trace.
+pub(super) async fn get(world: &World, host: usize, path: &str) -> Option<(u16, String)> {
+    let request = http::Request::get(path).body(Body::empty()).expect("the path is valid");
+    let (head, body) = direct::send(world, host, None, request).await.ok()?.into_parts();
+    let text = gateway::collect(body).await.ok()?;
+    Some((head.status.as_u16(), String::from_utf8_lossy(&text).into_owned()))
+}
+
+pub(super) async fn probe(run: Arc<TimedRun>, host: usize) {
+    while !run.world.is_quiet() {
+        run.world.sleep_us(run.client.draw(2 * run.world.plan.election_us())).await;
+        tasks::spawn(probe_once(run.clone(), host));
+    }
+}
+
+async fn probe_once(run: Arc<TimedRun>, host: usize) {
+    let (world, began_us) = (&run.world, run.now_us());
+    let end = match race(get(world, host, "/readyz"), world.sleep_us(world.plan.timeout_us)).await {
+        First::A(Some((200, _))) => RequestEnd::Served,
+        First::A(Some((_, text))) => RequestEnd::Failed(format!("{text:?}")),
+        First::A(None) => RequestEnd::Failed("no connection".to_owned()),
+        First::B(()) => RequestEnd::Unanswered,
+    };
+
+    let probe = run.request("/readyz", host, &[], began_us);
+    let probe = Request { group: GroupId::ROOT, demands: vec![Demand::Read], end, ..probe };
+    run.readiness.add(Kind::Probe, &probe);
+    run.judge(&probe);
+}
+
+pub(super) fn check(run: &TimedRun) -> Checked {
+    let (record, mut judge) = (lock(&run.readiness.0), lock(&run.judge));
+    let has_bad_disk = judge.faults.0.iter().any(|it| it.device().is_some());
+
+    for (&(host, kind), outcomes) in record.iter().filter(|((_, kind), _)| *kind != Kind::Probe) {
+        let Some(probes) = record.get(&(host, Kind::Probe)) else { continue };
+        let checked = check_member((host, kind), outcomes, probes, has_bad_disk);
+        match has_bad_disk {
+            true => judge.defer(Unmasked::Readiness, checked),
+            false => checked?,
+        }
+    }
+    Ok(())
+}
+
+fn check_member(
+    (host, kind): (usize, Kind),
+    outcomes: &Outcomes,
+    probes: &Outcomes,
+    has_bad_disk: bool,
+) -> Checked {
+    let outcomes = Vec::from_iter(outcomes);
+    let outages = outcomes.split(|(_, is_served)| **is_served);
+
+    for failures in outages.filter(|it| it.len() >= FAILURES_IN_A_ROW) {
+        let (from_us, until_us) = (*failures[0].0, *failures[failures.len() - 1].0);
+        let answers =
+            Vec::from_iter(probes.range(from_us..until_us).map(|(_, is_ready)| *is_ready));
+        ensure!(
+            answers.len() < FAILURES_IN_A_ROW || answers.contains(&false),
+            "readyz-wrong",
+            "member {host} served no {kind:?} that began from {} to {}, but all {} of its answers to \
+             /readyz were positive{}",
+            millis(from_us),
+            millis(until_us),
+            answers.len(),
+            if has_bad_disk { ", while a disk was stalled" } else { "" }
+        );
+    }
+    Ok(())
+}
+
+pub fn self_check() {
+    control("readyz-wrong", |corrupt| {
+        let failures = (0..10).map(|second| (second * SECOND, false)).collect();
+        let probes = (0..10).map(|second| (second * SECOND, corrupt || second == 0)).collect();
+        check_member((0, Kind::Write), &failures, &probes, false)
+    });
+}
