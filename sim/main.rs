@@ -10,9 +10,8 @@ compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from th
 mod applications;
 mod checkers;
 mod commit;
-
 mod isolation;
-
+mod open_findings;
 mod plan;
 mod probes;
 mod self_tests;
@@ -60,7 +59,7 @@ fn main() -> ExitCode {
         space: Space::of(Fault::LISTED).with_timed_runs(3),
         share: 4,
         has_tapes: true,
-        findings: &[],
+        findings: open_findings::OF_MEMBERS,
     };
     let servers = Tier {
         name: "servers",
@@ -72,7 +71,7 @@ fn main() -> ExitCode {
         space: servers::space(),
         share: 4,
         has_tapes: false,
-        findings: &[],
+        findings: open_findings::OF_SERVERS,
     };
     let applications = Tier {
         name: "applications",

@@ -1,5 +1,5 @@
 //! Measures how much CPU time independent seeds and the search need to detect each bug of
-//! `blind.txt` or `races.txt`. Both divide their time among the tiers as a long search does.
+//! a list such as `blind.txt`. Both divide their time among the tiers as a long search does.
 //!
 //! A run that never reaches a mutant is the same with and without it. Such runs are made only once,
 //! with no mutant active, and their time counts for every mutant. A run that fails with no mutant
@@ -43,7 +43,11 @@ fn args(given: &[String]) -> Result<Args, String> {
     let mut given = given.iter();
     while let Some(word) = given.next() {
         match word.as_str() {
-            "--races" => args.list = list::RACES,
+            "--list" => {
+                let name = given.next().map(|it| format!("{it}.txt"));
+                let list = list::COMPARED.into_iter().find(|it| Some(*it) == name.as_deref());
+                args.list = list.ok_or("--list takes blind, races, service or regressions")?;
+            }
             "--seconds" => {
                 let seconds = given.next().and_then(|it| it.parse().ok()).filter(|it| *it > 0);
                 args.budget =

@@ -15,6 +15,12 @@ pub const LISTED: &str = "list.txt";
 pub const BLIND: &str = "blind.txt";
 /// Like `BLIND`, but each is a race or a wrong order.
 pub const RACES: &str = "races.txt";
+/// Like `BLIND`, but half only slow down or fail requests, and half are in rarely used code.
+pub const SERVICE: &str = "service.txt";
+/// The faults that real processes have shown before the simulator did.
+pub const REGRESSIONS: &str = "regressions.txt";
+/// The lists that `compare` can measure.
+pub const COMPARED: [&str; 4] = [BLIND, RACES, SERVICE, REGRESSIONS];
 
 /// One deliberate bug, from a list or from `generate`.
 #[derive(Clone, Debug, Default)]

@@ -15,7 +15,7 @@
 //! cargo test --test mutants -- sample --seeds 50   # fewer seeds; also --seconds N per mutant
 //! cargo test --test mutants -- sample NAME ...     # runs only these mutants of the sample
 //! cargo test --test mutants -- compare             # times seeds and the search on `blind.txt`
-//! cargo test --test mutants -- compare --races     # the same on `races.txt`
+//! cargo test --test mutants -- compare --list races    # the same on another list
 //! cargo test --test mutants -- compare NAME ...    # also --seconds N, --only seeds, --only search
 //! cargo test --test mutants -- compare --simulator PATH    # uses a build that has these mutants
 //! ```
@@ -63,7 +63,7 @@ fn check() -> Result<usize, String> {
     generate::self_test()?;
     compare::self_test()?;
     sample::equivalent(&root, &generate::all(&root)?)?;
-    [list::LISTED, list::BLIND, list::RACES].into_iter().map(|name| check_list(&root, name)).sum()
+    [list::LISTED].into_iter().chain(list::COMPARED).map(|name| check_list(&root, name)).sum()
 }
 
 /// Checks that each mutant of a list matches the source exactly once, and returns their number.

@@ -35,6 +35,11 @@ impl Client {
         let mut client = Client::new(plan, id);
         let group = GroupId(1 + client.rng.below(plan.groups));
         client.keeper = Some(Keeper { group, leases: Vec::new() });
+
+        // It repeats a keepalive until that is answered, which would be no light load.
+        if plan.is_timed {
+            client.pipeline = 1;
+        }
         client
     }
 

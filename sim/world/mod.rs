@@ -257,6 +257,9 @@ impl Application for Etcd {
     ) -> CallKind {
         let by = world.clients[c].credential(&world.app.plan, group, call);
         assert_eq!(world.app.history.begin(world.now_us, group, call.clone()), id);
+        if world.is_judging_time() {
+            timed::on_call(world, id, group, call);
+        }
         // A call that may be rejected for lack of permission says nothing about availability.
         let is_let_in = !world.app.plan.auth.on || auth::always_reaches_core(&by, call);
         if by != Credential::Nobody {
@@ -315,8 +318,10 @@ impl Application for Etcd {
         if matches!(answer, Answer::Failed { error: ApiError::NoSpace | ApiError::Corrupt, .. }) {
             world.service.wrote.insert(open.group);
         }
+        if world.is_judging_time() {
+            timed::on_reply(world, id, open, &answer)?;
+        }
         let (client, etcd) = (&mut world.clients[c], &mut world.app);
-        etcd.renewals.expect(open.group, &open.call, world.now_us);
         client.record_answer(open.group, &answer);
         client.update_auth_state(&etcd.plan, open.group, &open.call, &answer);
         client.advance_program(

@@ -1,31 +1,82 @@
 //! What etcd's calls and leases may cost in a timed run.
 
 use super::{Etcd, World};
-use crate::checkers::call::{Answer, Call};
+use crate::checkers::call::{Answer, Call, CallId};
 use crate::plan::SECOND;
 use quorate::api::errors;
 use quorate::kv::types::{Command, GroupId, LeaseId};
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::timed::{Demand, Request, RequestEnd};
 use quorate_dst::world::Slot;
-use std::collections::BTreeMap;
+use quorate_dst::world::client::Open;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::Code;
 
 /// A lease that lasts longer than this outlives any run.
 const TTL_SECONDS_MAX: i64 = 24 * 3_600;
 
-/// The latest time at which each lease can have been granted or renewed.
 #[derive(Default)]
-pub struct Renewals(BTreeMap<(GroupId, LeaseId), u64>);
+pub struct Renewals {
+    /// The latest time at which each lease can have been granted or renewed.
+    latest_us: BTreeMap<(GroupId, LeaseId), u64>,
+    /// Until when each open renewal's lease was promised when the renewal began.
+    promised_us: BTreeMap<CallId, u64>,
+    /// The leases that a client has asked to revoke.
+    revoked: BTreeSet<(GroupId, LeaseId)>,
+}
 
 impl Renewals {
     /// Records that `call` takes effect by `at_us`, if it ever does.
     pub fn expect(&mut self, group: GroupId, call: &Call, at_us: u64) {
         if let Call::KeepAlive(id) | Call::Write(Command::LeaseGrant { id, .. }) = call {
-            let latest_us = self.0.entry((group, *id)).or_default();
+            let latest_us = self.latest_us.entry((group, *id)).or_default();
             *latest_us = at_us.max(*latest_us);
         }
     }
+}
+
+pub fn on_call(world: &mut World, id: CallId, group: GroupId, call: &Call) {
+    let Etcd { renewals, history, .. } = &mut world.app;
+    match call {
+        Call::KeepAlive(lease) => {
+            renewals
+                .promised_us
+                .extend(history.lease_promised_until(group, *lease).map(|us| (id, us)));
+        }
+        Call::Write(Command::LeaseRevoke { ids, .. }) => {
+            renewals.revoked.extend(ids.iter().map(|lease| (group, *lease)));
+        }
+        _ => {}
+    }
+}
+
+/// Checks that a renewal which has found its lease expired had come too late.
+pub fn on_reply(world: &mut World, id: CallId, open: &Open<Call>, answer: &Answer) -> Checked {
+    let renewals = &mut world.app.renewals;
+    renewals.expect(open.group, &open.call, world.now_us);
+
+    let Some(due_us) = renewals.promised_us.remove(&id) else { return Ok(()) };
+    let (Call::KeepAlive(lease), Answer::KeptAlive { ttl_seconds: 0 }) = (&*open.call, answer)
+    else {
+        return Ok(());
+    };
+
+    // With auth, a renewal reaches the core only after a read barrier.
+    if renewals.revoked.contains(&(open.group, *lease)) || world.app.plan.auth.on {
+        return Ok(());
+    }
+
+    let renewal = Request {
+        what: format!("the renewal of lease {:x}", lease.0),
+        group: open.group,
+        member: open.member,
+        demands: vec![Demand::Renewal],
+        began_us: open.began_us,
+        ended_us: world.now_us,
+        end: RequestEnd::Served,
+        stages: Vec::new(),
+    };
+    world.judge().check_late_renewal(&renewal, due_us)
 }
 
 pub fn demands(world: &World, call: &Call, answer: Option<&Answer>) -> Vec<Demand> {
@@ -79,7 +130,8 @@ pub fn check_abandoned_leases(world: &mut World) -> Checked {
         let leases = Vec::from_iter(world.app.history.model(group).lease_ttls());
         for (id, ttl_seconds) in leases {
             let ttl_us = ttl_seconds.min(TTL_SECONDS_MAX) as u64 * SECOND;
-            let due_us = *world.app.renewals.0.entry((group, id)).or_insert(now_us) + ttl_us;
+            let due_us =
+                *world.app.renewals.latest_us.entry((group, id)).or_insert(now_us) + ttl_us;
             if now_us <= due_us {
                 continue;
             }

@@ -90,7 +90,6 @@ quorate_dst::rules! {
     "replica-leases": "a replica's leases equal the model's",
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
-    "renewal-ignored": "a lease does not expire if a renewal has reached its leader in time",
     "readyz-wrong": "a member that serves no write or no read for several seconds does not always call itself ready",
     "diagnosis-missing": "`diagnose` names each lasting fault and its member",
     "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",

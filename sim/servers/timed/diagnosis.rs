@@ -68,7 +68,8 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     for survey in surveys {
         reports.push(survey.await.expect("the task is not aborted"));
     }
-    let found = Diagnosis::of(&merge(reports), None).problems;
+    let mut found = Diagnosis::of(&merge(reports), None).problems;
+    found.retain(|it| it.kind != "even-voters" || run.world.plan.members % 2 == 1);
     run.world.recorder.note(|| format!("diagnose finds {found:?}"));
 
     let mut judge = lock(&run.judge);
@@ -147,7 +148,7 @@ fn check_explained(
                 members.any(|host| names(finding, *host))
             }
             "frequent-elections" => elections >= ELECTIONS_FREQUENT,
-            "no-leader" | "catching-up" | "not-serving" => is_troubled,
+            "no-leader" | "several-leaders" | "catching-up" | "not-serving" => is_troubled,
             kind => is_troubled && (UNCONNECTED.contains(&kind) || kind.starts_with("keyspace-")),
         };
         ensure!(

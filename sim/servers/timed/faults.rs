@@ -6,9 +6,14 @@ use crate::servers::tasks;
 use crate::servers::world::{Role, World};
 use quorate::api::proto::etcdserverpb::MoveLeaderRequest;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
-use quorate_dst::timed::{Absence, Disturbance, Judge, LastingFault, Target, script};
+use quorate_dst::kit::raft::Checked;
+use quorate_dst::timed::{Absence, Disturbance, Judge, LastingFault, Target, millis, script};
 use std::sync::Arc;
+
+/// The election timeouts that a graceful stop may take beyond the request timeout.
+const STOP_ELECTIONS: u64 = 8;
 
 pub(super) fn spawn(run: &Arc<TimedRun>) {
     let faults = lock(&run.judge).faults.clone();
@@ -104,6 +109,7 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
             world.terminate(host);
             while !process.is_dead() {
                 world.sleep_us(POLL_US).await;
+                world.recorder.check(check_stop(&run, host, run.now_us() - at_us));
             }
             leave(Absence::Closed);
         }
@@ -119,6 +125,21 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
         world.start(host, Role::Operated);
         lock(&run.judge).on_return(run.now_us(), host);
     }
+}
+
+/// The manual allows a graceful stop 15 s with the default timeouts. A stalled member cannot keep that.
+fn check_stop(run: &TimedRun, host: usize, took_us: u64) -> Checked {
+    let plan = &run.world.plan;
+    let limit_us = plan.request_timeout_us() + STOP_ELECTIONS * plan.election_us();
+    let is_stalled = |it: &LastingFault| it.affects(host) && !it.fault.needs_link();
+
+    ensure!(
+        took_us <= limit_us || lock(&run.judge).faults.0.iter().any(is_stalled),
+        "stop-hangs",
+        "member {host} is still running {} after it was asked to stop",
+        millis(took_us)
+    );
+    Ok(())
 }
 
 /// The judge learns of the transfer from the leader's log output. The request itself may fail.

@@ -1,15 +1,12 @@
 //! Leases that are renewed through each member, and leases that nobody renews.
 
 use super::{POLL_US, TimedRun};
-use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
 use crate::plan::{SECOND, pick};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::kv::types::LeaseId;
-use quorate_dst::ensure;
-use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Demand, Request, RequestEnd, Unmasked, millis};
+use quorate_dst::timed::{Demand, Request, RequestEnd};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -24,6 +21,7 @@ struct Lease {
 }
 
 struct KeepAlives {
+    opened_us: u64,
     requests: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
     responses: Streaming<pb::LeaseKeepAliveResponse>,
 }
@@ -37,7 +35,7 @@ async fn grant(run: &TimedRun, host: usize, elections: u64) -> Option<Lease> {
     Some(Lease { id: granted.id, ttl_us: granted.ttl as u64 * SECOND, renewed_us })
 }
 
-/// Renews a few leases on one stream, three times per TTL. It replaces them once one is lost.
+/// Renews a few leases on one stream, early or at the last moment. It replaces them once one is lost.
 pub(super) async fn hold(run: Arc<TimedRun>, host: usize) {
     let world = &run.world;
     let rng = &mut world.plan.stream(&format!("timed-leases-{host}"));
@@ -49,36 +47,49 @@ pub(super) async fn hold(run: Arc<TimedRun>, host: usize) {
             leases.extend(grant(&run, host, elections).await);
         }
 
-        match leases.is_empty() {
-            true => world.sleep_us(world.plan.election_us()).await,
-            false => keep_alive(&run, host, leases).await,
+        let Some(first) = leases.first() else {
+            world.sleep_us(world.plan.election_us()).await;
+            continue;
+        };
+        let margin_us = pick(rng, &[first.ttl_us * 2 / 3, world.plan.tick_us]);
+        keep_alive(&run, host, leases, margin_us).await;
+    }
+}
+
+async fn keep_alive(run: &TimedRun, host: usize, mut leases: Vec<Lease>, margin_us: u64) {
+    let mut stream: Option<KeepAlives> = None;
+    while !run.world.is_quiet() {
+        let due_us = leases[0].renewed_us + leases[0].ttl_us;
+        let pause_us = due_us.saturating_sub(run.now_us() + margin_us);
+        run.world.sleep_us(pause_us.max(run.world.plan.tick_us)).await;
+
+        // The first renewal goes alone, and the others follow together. A lease that may have run out is
+        // reported only after its revocation.
+        let sent_us = run.now_us();
+        let mut demands = vec![Demand::Renewal; leases.len().min(2)];
+        demands.extend((due_us < sent_us + leases[0].ttl_us / 2).then_some(Demand::Expiry));
+
+        // The stream has ended with its member.
+        stream.take_if(|it| !lock(&run.judge).was_present(host, it.opened_us, sent_us));
+        let renewing = renew(run, host, stream.take(), &leases);
+        match run.call(("a renewal", host, &demands), renewing).await {
+            None => {}
+            Some((open, None)) => {
+                leases.iter_mut().for_each(|lease| lease.renewed_us = sent_us);
+                stream = Some(open);
+            }
+            Some((_, Some(lost))) => return check_lost(run, host, lost, sent_us),
         }
     }
 }
 
-async fn keep_alive(run: &TimedRun, host: usize, mut leases: Vec<Lease>) {
-    let (mut stream, mut first_sent_us) = (None, None);
-    while !run.world.is_quiet() {
-        run.world.sleep_us(leases[0].ttl_us / 3).await;
-        let sent_us = run.now_us();
-        let first_us = *first_sent_us.get_or_insert(sent_us);
-
-        // The first renewal goes alone, and the others follow together. A lease that may have run out is
-        // reported only after its revocation.
-        let mut demands = vec![Demand::Renewal; leases.len().min(2)];
-        let is_overdue =
-            leases.iter().any(|it| it.renewed_us + it.ttl_us < sent_us + it.ttl_us / 3);
-        demands.extend(is_overdue.then_some(Demand::Expiry));
-
-        let renewing = renew(run, host, stream.take(), &leases);
-        match run.call(("a renewal", host, &demands), renewing).await {
-            None => {}
-            Some((_, Some(lost))) => return on_lost(run, host, lost, first_us),
-            Some((open, None)) => {
-                leases.iter_mut().for_each(|lease| lease.renewed_us = sent_us);
-                (stream, first_sent_us) = (Some(open), None);
-            }
-        }
+fn check_lost(run: &TimedRun, host: usize, lease: Lease, sent_us: u64) {
+    // With auth, a renewal reaches the core only after a read barrier.
+    if !run.has_auth && !run.world.is_quiet() {
+        let what = format!("the renewal of lease {:x}", lease.id);
+        let renewal = run.request(&what, host, &[Demand::Renewal], sent_us);
+        let due_us = lease.renewed_us + lease.ttl_us;
+        run.world.recorder.check(lock(&run.judge).check_late_renewal(&renewal, due_us));
     }
 }
 
@@ -95,7 +106,7 @@ async fn renew(
             let (requests, sent) = mpsc::unbounded_channel();
             let mut client = LeaseClient::new(run.channel(host));
             let responses = client.lease_keep_alive(UnboundedReceiverStream::new(sent)).await?;
-            KeepAlives { requests, responses: responses.into_inner() }
+            KeepAlives { opened_us: run.now_us(), requests, responses: responses.into_inner() }
         }
     };
 
@@ -111,40 +122,6 @@ async fn renew(
         lost = lost.or((response.ttl <= 0).then_some(*lease));
     }
     Ok((stream, lost))
-}
-
-/// Judges a lease that has expired, although a renewal was sent at `sent_us`.
-fn on_lost(run: &TimedRun, host: usize, lease: Lease, sent_us: u64) {
-    let (now_us, mut judge) = (run.now_us(), lock(&run.judge));
-    let arrived_us = sent_us + judge.timing.client_us;
-    let is_leader = judge.leader_during(run.keyspace.group, sent_us, arrived_us) == Some(host);
-    let is_starved = judge.faults.cpu_wait_us(host, arrived_us) > 0;
-    if !is_leader || is_starved || !judge.was_present(host, sent_us, now_us) {
-        return;
-    }
-
-    // An earlier leader may have ended the lease only after its TTL, but this one has had the renewal.
-    let has_stalled =
-        judge.faults.begun_by(now_us).any(|it| it.device().is_some() && it.affects(host));
-    let checked = check_renewed_in_time(lease, arrived_us, has_stalled);
-    match has_stalled {
-        true => judge.defer(Unmasked::LostLease, checked),
-        false => run.world.recorder.check(checked),
-    }
-}
-
-fn check_renewed_in_time(lease: Lease, arrived_us: u64, has_stalled: bool) -> Checked {
-    let until_us = lease.renewed_us + lease.ttl_us;
-    ensure!(
-        arrived_us >= until_us,
-        "renewal-ignored",
-        "lease {:x} has expired, although it lasted until {} and a renewal reached the leader by {}{}",
-        lease.id,
-        millis(until_us),
-        millis(arrived_us),
-        if has_stalled { ", which was waiting for its disk" } else { "" }
-    );
-    Ok(())
 }
 
 /// Grants one short lease after another, and waits for each to expire.
@@ -174,11 +151,4 @@ fn exists(run: &TimedRun, lease: Lease) -> bool {
         run.world.hosts().filter_map(|host| run.world.node(host)?.of_group(run.keyspace.group));
     let newest = replicas.filter(|it| it.has_state()).max_by_key(|it| it.status().applied_index);
     newest.is_some_and(|it| it.view().lease(LeaseId(lease.id), false).is_ok_and(|it| it.is_some()))
-}
-
-pub fn self_check() {
-    control("renewal-ignored", |corrupt| {
-        let lease = Lease { id: 1, ttl_us: 2 * SECOND, renewed_us: 0 };
-        check_renewed_in_time(lease, if corrupt { SECOND } else { 3 * SECOND }, false)
-    });
 }

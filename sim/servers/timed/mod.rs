@@ -27,13 +27,9 @@ use tonic::{Code, Status};
 /// The interval at which the members' leaders are read.
 const POLL_US: u64 = 10 * MS;
 
-/// These flags make requests wait or fail by design.
-const LIMITING_FLAGS: [&str; 4] = [
-    "max-concurrent-streams",
-    "auth-token-ttl",
-    "keyspace-lost-after",
-    "auto-compaction-retention",
-];
+/// These flags make requests wait or fail by design. A held cluster version resends no writes.
+const LIMITING_FLAGS: [&str; 4] =
+    ["max-concurrent-streams", "auth-token-ttl", "keyspace-lost-after", "hold-cluster-version"];
 
 struct TimedRun {
     world: Arc<World>,
@@ -48,7 +44,6 @@ struct TimedRun {
 
 pub fn self_check() {
     diagnosis::self_check();
-    leases::self_check();
     readiness::self_check();
 }
 

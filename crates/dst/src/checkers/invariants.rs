@@ -146,6 +146,7 @@ rules! {
     "unmasked-fault": "five election timeouts after a fault has begun, each request is as fast as the best quorum allows",
     "needless-failure": "a member that runs fails a request only at its timeout, even across a change of leader",
     "request-hangs": "a member that runs ends each request by its timeout",
+    "renewal-ignored": "a timer does not end if a renewal has reached its leader in time",
     "slow-expiry": "a timer that nobody renews ends one scan and one write after it is due",
     "slow-failover": "a lost leader is replaced at once if its connections close, and otherwise after one election timeout",
     "needless-election": "a leader that a quorum answers in time stays, unless it hands over",

@@ -8,8 +8,8 @@ pub struct Finding {
     pub rules: &'static [&'static str],
     /// A part of the message, which tells this bug from others that violate the rules.
     pub phrase: &'static str,
-    /// A run in which a search has met it.
-    pub seed: &'static str,
+    /// A run of the tier in which a search has met it, and which the default run repeats.
+    pub seed: Option<&'static str>,
 }
 
 impl Finding {

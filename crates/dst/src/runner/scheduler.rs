@@ -190,7 +190,8 @@ impl<'a> Scheduler<'a> {
     pub fn count_missing_findings(&self) -> usize {
         let (met, mut missing) = (&lock(&self.totals).findings, 0);
         for finding in self.tier.findings.iter().filter(|finding| !met.contains_key(finding.name)) {
-            let seed = variation::parse(finding.seed).expect("a finding has a valid seed");
+            let Some(seed) = finding.seed else { continue };
+            let seed = variation::parse(seed).expect("a finding has a valid seed");
             println!(
                 "open finding {}: {}",
                 finding.name,

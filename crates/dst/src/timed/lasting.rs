@@ -146,7 +146,9 @@ pub struct LastingFaults(pub Vec<LastingFault>);
 
 impl LastingFaults {
     pub fn of(plan: &Plan) -> LastingFaults {
-        let victim = any_member(plan, &mut plan.stream("lasting-victim"));
+        // The first member usually wins the first election.
+        let rng = &mut plan.stream("lasting-victim");
+        let victim = if rng.chance(1, 2) { 0 } else { any_member(plan, rng) };
         let is_on = |fault: &Fault| {
             plan.is_timed && plan.on(*fault) && (plan.members > 1 || !fault.needs_link())
         };

@@ -1,6 +1,6 @@
 //! Turns a plan into that of a timed run.
 
-use super::LastingFaults;
+use super::{Device, LastingFault, LastingFaults};
 use crate::faults::Fault;
 use crate::plan::{MS, Plan, SECOND, pick};
 
@@ -9,6 +9,8 @@ const HARMLESS: [Fault; 2] = [Fault::Settings, Fault::ClockOffset];
 
 /// Long enough for a request that begins after the last fault's beginning to reach its timeout.
 const ELECTION_TIMEOUTS_PER_RUN: u64 = 24;
+
+const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 impl Plan {
     /// Replaces the plan's faults with lasting ones, unless it has some, and lightens its load.
@@ -25,10 +27,11 @@ impl Plan {
             }
         }
 
-        // Tiny limits add round trips and snapshots, which the bounds leave out.
+        // Tiny limits add round trips, snapshots and waits for checkpoints, which the bounds leave out.
         self.append_bytes = 1 << 20;
         self.inflight_appends = 256;
         self.log_cache_bytes = 1 << 20;
+        self.cache_bytes = self.cache_bytes.max(1 << 20);
         self.trim_keep_entries = 5_000;
         self.woken_per_tick = 512;
         self.segment_bytes = 256 << 10;
@@ -44,11 +47,15 @@ impl Plan {
         self.chaos_us = ELECTION_TIMEOUTS_PER_RUN * self.election_us();
         self.branch_end_us = 0;
 
-        // Large values fill the space for unsaved writes while a store's disk is stalled.
-        self.value_bytes_max = pick(rng, &[64, 1_000, 16 << 10]);
+        // A store's disk delays nobody until the writes that it has not saved fill their memory.
+        let is_store = |it: &LastingFault| it.device() == Some(Device::Store);
+        let has_bad_store = LastingFaults::of(self).0.iter().any(is_store);
+        let bytes = pick(rng, &[64, 1_000, 1_000, LARGE_VALUE_BYTES]);
+        self.value_bytes_max = if has_bad_store { LARGE_VALUE_BYTES } else { bytes };
         self.wal_tail_bytes = self.wal_tail_bytes.min(64 << 10);
+
         self.clients = self.clients.min(3);
-        self.keepers = 0;
+        self.keepers = pick(rng, &[0, 2, 4]);
         self.think_us = 3 * self.tick_us;
         self.has_own_deadlines = false;
         self.timeout_us = self.request_timeout_us() + 3 * self.election_us();

@@ -10,6 +10,10 @@ use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use quorate_engine::types::GroupId;
 
+/// A new cluster accepts writes only once its root group has a leader and has registered the members. That
+/// takes at most this many election timeouts, and no fault begins earlier.
+const FORMING_ELECTIONS: u64 = 3;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestEnd {
     Served,
@@ -96,7 +100,8 @@ impl Judge {
 
     /// Returns the part of the request's time in which its member was present, if there is one.
     fn attended(&self, request: &Request) -> Option<(u64, u64)> {
-        let (mut from_us, mut until_us) = (request.began_us, request.ended_us);
+        let formed_us = FORMING_ELECTIONS * self.timing.election_us;
+        let (mut from_us, mut until_us) = (request.began_us.max(formed_us), request.ended_us);
         for away in self.absences(request.member, request.began_us, request.ended_us) {
             match away.from_us <= from_us {
                 true => from_us = from_us.max(away.until_us),
@@ -231,6 +236,36 @@ impl Judge {
             millis(bound_us),
             self.lasting(request)
         );
+        Ok(())
+    }
+
+    /// Checks a renewal that has found its timer ended, although that was to last until `due_us`.
+    pub fn check_late_renewal(&mut self, renewal: &Request, due_us: u64) -> Checked {
+        let Request { group, member, began_us, ended_us, .. } = *renewal;
+        let faults = Vec::from_iter(self.faults.begun_by(ended_us).filter(|it| it.affects(member)));
+
+        // A starved process may not have read the renewal yet.
+        let is_starved = faults.iter().any(|it| it.fault == Fault::Starved);
+        if is_starved || self.leader_during(group, began_us, ended_us) != Some(member) {
+            return Ok(());
+        }
+
+        let (arrived_us, lasting) = (began_us + self.timing.client_us, self.lasting(renewal));
+        let check = |until_us: u64, cause: &str| {
+            ensure!(
+                until_us >= due_us,
+                "renewal-ignored",
+                "{}, and found it expired. It was to last until {}, and the renewal {cause}; the run \
+                 has {lasting}",
+                renewal.describe(),
+                millis(due_us)
+            );
+            Ok(())
+        };
+
+        let step_us = self.paths(Standard::MembersUsed, began_us, ended_us).step_us(member);
+        check(arrived_us + step_us, "had reached the leader's core")?;
+        self.defer(Unmasked::LostLease, check(arrived_us, "was waiting for the leader's disk"));
         Ok(())
     }
 

@@ -82,6 +82,11 @@ fn check_requests() {
         judge.check_masking()
     });
 
+    control("renewal-ignored", |corrupt| {
+        let renewal = Request { member: 0, ..request(Demand::Renewal, MS, RequestEnd::Served) };
+        judge(None).check_late_renewal(&renewal, if corrupt { NOW_US + SECOND } else { NOW_US })
+    });
+
     control("slow-expiry", |corrupt| {
         let took_us = if corrupt { SECOND } else { 500 * MS };
         judge(None).check_expiry(&request(Demand::Expiry, took_us, RequestEnd::Unanswered), SECOND)

@@ -53,7 +53,7 @@ impl<A: Application> World<A> {
             // If the client has room for another outstanding call, schedule that call as a separate
             // event instead of starting it here. The replay of a recorded run starts one call per
             // event, and must produce the same events as this run.
-            if self.clients[c].open.len() < self.plan.pipeline {
+            if self.clients[c].open.len() < self.clients[c].pipeline {
                 self.think_and_call(c);
             } else {
                 self.clients[c].waits = true;

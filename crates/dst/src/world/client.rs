@@ -42,6 +42,8 @@ pub struct ClientState<C> {
     pub values: u64,
     /// The outstanding calls, and where each was sent.
     pub open: BTreeMap<CallId, Open<C>>,
+    /// The most calls that may be outstanding.
+    pub pipeline: usize,
     /// Whether the pipeline is full, so that the next call waits for an outstanding call to end.
     pub waits: bool,
 }
@@ -51,7 +53,18 @@ impl<C> ClientState<C> {
         let purpose = format!("client-{id}");
         let (mut rng, key) = (plan.stream(&purpose), plan.name.key(&purpose));
         let (member, open) = (rng.below(plan.members as u64) as usize, BTreeMap::new());
-        Self { member, key, calls: 0, late_calls: 0, rng, nth: 0, values: 0, open, waits: false }
+        Self {
+            member,
+            key,
+            calls: 0,
+            late_calls: 0,
+            rng,
+            nth: 0,
+            values: 0,
+            open,
+            pipeline: plan.pipeline,
+            waits: false,
+        }
     }
 
     /// Reseeds the client's random generator for its next call. Returns the call's sequence number

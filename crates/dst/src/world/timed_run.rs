@@ -43,6 +43,10 @@ impl<A: Application> World<A> {
         self.timed.as_mut().expect("the run is timed")
     }
 
+    pub fn is_judging_time(&self) -> bool {
+        self.timed.is_some()
+    }
+
     pub fn judge(&mut self) -> &mut Judge {
         &mut self.timed_run().judge
     }
@@ -211,7 +215,7 @@ impl<A: Application> World<A> {
     }
 
     pub(super) fn time_leader(&mut self, group: GroupId) -> Checked {
-        if self.timed.is_none() {
+        if !self.is_judging_time() {
             return Ok(());
         }
 
@@ -258,7 +262,7 @@ impl<A: Application> World<A> {
         open: &Open<A::Call>,
         answer: Option<&A::Answer>,
     ) -> Checked {
-        if self.timed.is_none() {
+        if !self.is_judging_time() {
             return Ok(());
         }
 

@@ -8,7 +8,7 @@ use bank::{Bug, simulation};
 use quorate_dst::kit::invariants::Violation;
 use quorate_dst::kit::raft;
 use quorate_dst::kit::trace::html;
-use quorate_dst::{Failure, Fault};
+use quorate_dst::{Failure, Fault, Summary};
 use std::time::Duration;
 
 /// Runs the default seeds with `bug` in the state machine. Asserts that they violate `invariant`,
@@ -52,6 +52,16 @@ fn seeds_inject_the_races_that_are_asked_for() {
         let summary = simulation(Bug::None).faults(&[race]).members(3).seeds(0..1).check().unwrap();
         assert!(summary.injected(race) > 0, "{race:?}");
     }
+}
+
+#[test]
+fn timed_runs_are_made_only_on_request() {
+    let lasting =
+        |summary: Summary| Fault::LASTING.map(|it| summary.injected(it)).iter().sum::<u64>();
+    let simulation = || simulation(Bug::None).members(3).seeds(1..5);
+
+    assert_eq!(lasting(simulation().check().unwrap()), 0);
+    assert!(lasting(simulation().check_time().check().unwrap()) > 0);
 }
 
 #[test]
