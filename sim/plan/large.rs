@@ -103,13 +103,16 @@ impl Plan {
         self.groups = MANY_GROUPS;
         self.members = self.members.min(3);
         self.tick_us = 100 * MS;
-        self.chaos_us = self.chaos_us.min(10 * SECOND);
+        self.chaos_us = self.chaos_us.min(8 * SECOND);
+        self.fault_gap_us = self.fault_gap_us.max(2 * SECOND);
+        self.apply_us = self.apply_us.min(300);
         self.in_step = false;
         // The core checks every group after each iteration, so let each collect many actions.
         self.turn_us = 10 * MS;
 
-        // These would start further clusters of the same size, or wait for long.
-        let costly = [Fault::Inherited, Fault::Restored, Fault::StandAlone, Fault::Upgrade];
+        // These would start further clusters of the same size, or elect all leaders several more times.
+        use Fault::{CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade};
+        let costly = [CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade];
         for fault in EPILOGUES.into_iter().chain(costly) {
             self.faults.insert(fault, false);
         }

@@ -56,6 +56,8 @@ pub struct Reading {
     /// range is read twice (see `measured`), and this total covers only the current pass.
     bytes: usize,
     kvs: Vec<KeyValue>,
+    /// The length of `kvs` when the read was last suspended.
+    kvs_at_suspension: usize,
     done: Vec<RangeReply>,
     /// The response that is being built. When the read ends, the results of the ranges in `done`
     /// are added to it.
@@ -73,6 +75,7 @@ impl Reading {
             measured: None,
             bytes: 0,
             kvs: Vec::new(),
+            kvs_at_suspension: 0,
             done: Vec::new(),
             answer,
             shown: None,
@@ -126,6 +129,12 @@ impl Reading {
     /// this when a client stalls, so that the store can reuse the pages of the old view. The read
     /// stays on its old view if its revision has been compacted in the newer one.
     fn suspend_and_resume(&mut self, view: KeyspaceView) {
+        // A read resumes after its last entry, and only new entries can stall a client. Otherwise
+        // a read would never get past a long run of deleted keys.
+        if std::mem::replace(&mut self.kvs_at_suspension, self.kvs.len()) == self.kvs.len() {
+            return;
+        }
+
         if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
             && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
         {

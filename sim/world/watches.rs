@@ -402,7 +402,12 @@ pub(crate) impl World {
 
     /// Runs watch maintenance for all groups of a member, as production's maintenance task does.
     fn watch_upkeep(&mut self, m: usize) -> Checked {
-        for group in self.app.frontend(m).watch_hubs() {
+        let mut groups = self.app.frontend(m).watch_hubs();
+        if self.app.plan.large == Large::Groups {
+            groups.retain(|group| self.app.watching.watchers.iter().any(|it| it.group == *group));
+        }
+
+        for group in groups {
             self.catch_up(m, group)?;
             if self.slots[m].live.is_none() {
                 return Ok(());

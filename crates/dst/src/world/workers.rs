@@ -348,7 +348,7 @@ impl<A: Application> World<A> {
         (before, took_steps): (LogIndex, bool),
         held: Option<GroupId>,
     ) -> Done {
-        if self.live(m).has_unfinished_command() {
+        if held.is_some_and(|group| self.live(m).applier().has_unfinished_command(group)) {
             self.report.coverage.reached("large-command-paused");
         }
         let mut next = Vec::new();

@@ -18,6 +18,7 @@ use quorate_engine::types::{GroupId, LogIndex};
 use quorate_storage::btree::StoreOptions;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use quorate_storage::wal::Record;
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -147,18 +148,14 @@ impl<A: Application> World<A> {
     /// - A group's log may be dropped only if neither checkpoint needs it.
     pub fn check_discarded_log(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
+        // Listing the checkpoints' groups takes long if there are many, and most batches discard nothing.
         let store = live.applier().store();
+        let both = LazyCell::new(|| [store.group_metas(), store.older_group_metas()]);
         for record in records {
             let (group, index, metas, which) = match record {
-                Record::LogStart { group, index, .. } => {
-                    (*group, *index, vec![store.group_metas()], "newest")
-                }
-                Record::Trim { group, index, .. } => {
-                    let both = vec![store.group_metas(), store.older_group_metas()];
-                    (*group, *index, both, "older")
-                }
+                Record::LogStart { group, index, .. } => (*group, *index, &both[..1], "newest"),
+                Record::Trim { group, index, .. } => (*group, *index, &both[..], "older"),
                 Record::DropGroup { group } => {
-                    let both = [store.group_metas(), store.older_group_metas()];
                     let held = both.iter().filter_map(|metas| applied(metas, *group)).max();
                     ensure!(
                         held.unwrap_or_default() == LogIndex::ZERO,
@@ -173,7 +170,7 @@ impl<A: Application> World<A> {
             for metas in metas {
                 // The checkpoint may lack a group that is being created or destroyed. There is then
                 // nothing to compare.
-                let Some(held) = applied(&metas, group) else { continue };
+                let Some(held) = applied(metas, group) else { continue };
                 ensure!(
                     held >= index,
                     "log-before-store",
