@@ -5,10 +5,10 @@ use crate::kit::invariants::Checked;
 use crate::plan::{MS, Plan, SECOND};
 use crate::world::World;
 use crate::{ensure, rule};
-use quorate_engine::GroupId;
 use quorate_engine::core::action::Action;
 use quorate_engine::managed::{Request, Stamp};
-use std::collections::BTreeMap;
+use quorate_engine::{GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The true time at which a run begins, in milliseconds since the Unix epoch. It is far from the real
 /// time, so that a machine that mixes the two behaves oddly.
@@ -31,6 +31,14 @@ pub struct Clocks {
     newest_epoch: u64,
     /// The last epoch in which most clocks were wrong before they were set.
     spoiled_epoch: Option<u64>,
+    /// The epoch that the operator's latest reset begins, unless it fails.
+    requested_epoch: u64,
+    /// The operator's open requests for the clocks' offsets, by token.
+    offset_requests: BTreeSet<u64>,
+    /// The members that have found a majority of the clocks right since the clocks were last set.
+    informed: BTreeSet<usize>,
+    /// Whether such a member still had the wrong reading of a peer, which may be down.
+    has_stale_reading: bool,
 }
 
 impl Clocks {
@@ -39,7 +47,8 @@ impl Clocks {
     }
 
     fn is_majority_wrong(&self) -> bool {
-        self.have_all_jumped || self.had_one_voter && self.has_one_jumped
+        self.have_all_jumped
+            || self.has_one_jumped && (self.had_one_voter || self.has_stale_reading)
     }
 
     fn was_majority_wrong(&self) -> bool {
@@ -49,7 +58,11 @@ impl Clocks {
     /// Sets all clocks to the true time. No later epoch may then be ahead.
     fn set_all(&mut self) {
         if self.is_majority_wrong() {
-            self.spoiled_epoch = Some(self.newest_epoch);
+            self.spoiled_epoch = Some(self.newest_epoch.max(self.requested_epoch));
+        }
+        if self.have_all_jumped || self.has_one_jumped {
+            self.offset_requests.clear();
+            self.informed.clear();
         }
         self.skews_ms.clear();
         self.have_all_jumped = false;
@@ -89,19 +102,51 @@ impl World<User<'_>> {
                 clocks.have_all_jumped = true;
                 self.up().into_iter().for_each(|m| self.skew(m, YEAR_MS));
             }
-            6 | 7 if self.app.spec.has_time_jumps && clocks.was_majority_wrong() => {
+            6..9 if self.app.spec.has_time_jumps && clocks.was_majority_wrong() => {
                 self.reset_time(m)
             }
             _ => {}
         }
     }
 
+    /// Takes the next step of the documented procedure: sets the clocks, waits until the offsets are
+    /// about equal, and resets the time. An earlier reset could agree on the clocks' old readings.
     fn reset_time(&mut self, m: usize) {
         self.app.clocks.set_all();
         self.up().into_iter().for_each(|m| self.set_clock(m));
-        self.note(|| format!("all wall clocks are set, and {m} is asked to reset the time"));
+
+        let mut uninformed = self.up();
+        uninformed.retain(|m| self.is_member(*m) && !self.app.clocks.informed.contains(m));
+        for &m in &uninformed {
+            let token = self.app.operator.token();
+            self.app.clocks.offset_requests.insert(token.0);
+            self.deliver_after(1, m, Action::Extension(Request::Status { token }));
+        }
+        if !uninformed.is_empty() {
+            return self
+                .note(|| format!("all wall clocks are set, but {uninformed:?} may not know"));
+        }
+
+        self.note(|| format!("{m} is asked to reset the time"));
+        self.app.clocks.requested_epoch = self.app.clocks.newest_epoch + 1;
         let token = self.app.operator.token();
         self.deliver_after(1, m, Action::Extension(Request::ResetTime { token }));
+    }
+
+    /// Handles member `m`'s answer to a request for the offsets of the clocks.
+    pub(super) fn on_offsets(&mut self, m: usize, token: u64, offsets_ms: &BTreeMap<NodeId, i64>) {
+        let own_ms = offsets_ms.get(&self.slots[m].node);
+        let Some(own_ms) = own_ms.filter(|_| self.app.clocks.offset_requests.remove(&token)) else {
+            return;
+        };
+        let is_right = |offset_ms: &i64| (offset_ms - own_ms).abs() < YEAR_MS / 2;
+
+        let root = self.live(m).root();
+        let right = root.voters().filter(|voter| offsets_ms.get(&voter.id).is_some_and(is_right));
+        if 2 * right.count() > root.voters().count() {
+            self.app.clocks.informed.insert(m);
+            self.app.clocks.has_stale_reading |= !offsets_ms.values().all(is_right);
+        }
     }
 
     /// Returns the latest time that a sound clock can show.

@@ -8,7 +8,7 @@ use crate::plan::{MS, Plan, pick};
 use crate::world::{Event, World};
 use crate::{ensure, rule};
 use quorate_engine::core::action::{Action, AnswerOf, RequestResult, Token};
-use quorate_engine::managed::{Managed, Request, Settings};
+use quorate_engine::managed::{Answer, Managed, Request, Settings};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::{GroupId, LogIndex, RequestError, StorageError, VersionError};
 use quorate_raft::types::prng::Prng;
@@ -321,6 +321,10 @@ impl World<User<'_>> {
         token: u64,
         answer: RequestResult<Managed>,
     ) -> Checked {
+        if let Ok(AnswerOf::Extension(Answer::Status(_, offsets_ms))) = &answer {
+            self.on_offsets(m, token, offsets_ms);
+        }
+
         let read = self.app.operator.reads.remove(&token);
         let (Some((group, from)), Ok(AnswerOf::Entries { entries, .. })) = (read, answer) else {
             return Ok(());
