@@ -112,15 +112,19 @@ impl World<User<'_>> {
     /// Takes the next step of the documented procedure: sets the clocks, waits until the offsets are
     /// about equal, and resets the time. An earlier reset could agree on the clocks' old readings.
     fn reset_time(&mut self, m: usize) {
-        self.app.clocks.set_all();
-        self.up().into_iter().for_each(|m| self.set_clock(m));
+        if !self.app.clocks.skews_ms.is_empty() {
+            self.app.clocks.set_all();
+            self.up().into_iter().for_each(|m| self.set_clock(m));
+        }
 
         let mut uninformed = self.up();
         uninformed.retain(|m| self.is_member(*m) && !self.app.clocks.informed.contains(m));
         for &m in &uninformed {
             let token = self.app.operator.token();
             self.app.clocks.offset_requests.insert(token.0);
-            self.deliver_after(1, m, Action::Extension(Request::Status { token }));
+            // A member reads its peers' clocks once per election timeout.
+            let delay_us = self.plan.election_us() * 5 / 4;
+            self.deliver_after(delay_us, m, Action::Extension(Request::Status { token }));
         }
         if !uninformed.is_empty() {
             return self
