@@ -35,8 +35,8 @@ field_of!(Large, Large::ALL);
 
 /// One seed in this many has a large object.
 const OBJECTS_ONE_IN: u64 = 8;
-/// One seed in this many has many groups. Such a run costs as much as dozens of others.
-const GROUPS_ONE_IN: u64 = 400;
+/// One seed in this many has many groups. Such a run costs as much as a hundred others.
+const GROUPS_ONE_IN: u64 = 1_000;
 
 impl Plan {
     fn draw_large(&self) -> Large {
