@@ -35,8 +35,8 @@ field_of!(Large, Large::ALL);
 
 /// One seed in this many has a large object.
 const OBJECTS_ONE_IN: u64 = 8;
-/// One seed in this many has many groups. Such a run costs as much as dozens of others.
-const GROUPS_ONE_IN: u64 = 400;
+/// One seed in this many has many groups. Such a run costs as much as a hundred others.
+const GROUPS_ONE_IN: u64 = 1_000;
 
 impl Plan {
     fn draw_large(&self) -> Large {
@@ -105,13 +105,16 @@ impl Plan {
         self.groups = MANY_GROUPS;
         self.members = self.members.min(3);
         self.tick_us = 100 * MS;
-        self.chaos_us = self.chaos_us.min(10 * SECOND);
+        self.chaos_us = self.chaos_us.min(8 * SECOND);
+        self.fault_gap_us = self.fault_gap_us.max(2 * SECOND);
+        self.apply_us = self.apply_us.min(300);
         self.in_step = false;
         // The core checks every group after each iteration, so let each collect many actions.
         self.turn_us = 10 * MS;
 
-        // These would start further clusters of the same size, or wait for long.
-        let costly = [Fault::Inherited, Fault::Restored, Fault::StandAlone, Fault::Upgrade];
+        // These would start further clusters of the same size, or elect all leaders several more times.
+        use Fault::{CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade};
+        let costly = [CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade];
         for fault in EPILOGUES.into_iter().chain(costly) {
             self.faults.insert(fault, false);
         }
