@@ -193,7 +193,11 @@ impl Plan {
         // A call that waits must not keep its client from trying the other members.
         if plan.is_timed {
             (plan.pipeline, plan.cold_keys) = (64, plan.cold_keys.min(8));
-            plan.ops.extend([(OpKind::LeaseGrant, 2), (OpKind::LeaseKeepAlive, 5), (OpKind::Alarm, 0)]);
+            plan.ops.extend([
+                (OpKind::LeaseGrant, 2),
+                (OpKind::LeaseKeepAlive, 5),
+                (OpKind::Alarm, 0),
+            ]);
         }
         plan.auth.on &= !swarm.idle;
         if swarm.idle {

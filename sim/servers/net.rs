@@ -347,7 +347,7 @@ impl Fabric {
     /// would then change little.
     pub fn reset_tunnels_in_use(&self, draw: u64) {
         for stream in self.state().streams.values_mut().filter(|it| it.is_tunnel) {
-            stream.writes_until_reset = Some(draw % 4);
+            stream.writes_until_reset = Some(draw % 2);
         }
     }
 
