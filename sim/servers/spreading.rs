@@ -4,6 +4,9 @@
 //! Each attempt goes to the next endpoint that accepts connections, whether or not that member can
 //! serve. A read is repeated after any UNAVAILABLE error or lost connection. A write is repeated only if
 //! it was not processed.
+//!
+//! Unlike etcd's client, this one reconnects without a backoff, and does not repeat a write that failed
+//! for a missing user or an old auth revision, because that attempt can be in the Raft log.
 
 use super::connections::Delays;
 use super::failure::{is_lost, is_unprocessed};
