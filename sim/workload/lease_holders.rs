@@ -27,6 +27,8 @@ struct HeldLease {
 #[derive(Clone, Debug)]
 pub(super) struct Keeper {
     group: GroupId,
+    /// Of three keepalives, this many are sent just after the lease would expire.
+    late_of_three: u64,
     leases: Vec<HeldLease>,
 }
 
@@ -34,7 +36,10 @@ impl Client {
     pub fn keeper(plan: &Plan, id: u64) -> Client {
         let mut client = Client::new(plan, id);
         let group = GroupId(1 + client.rng.below(plan.groups));
-        client.keeper = Some(Keeper { group, leases: Vec::new() });
+
+        // A timed run can judge only the keepalives that come in time.
+        let late_of_three = if plan.is_timed { client.rng.below(2) } else { 2 };
+        client.keeper = Some(Keeper { group, late_of_three, leases: Vec::new() });
 
         // It repeats a keepalive until that is answered, which would be no light load.
         if plan.is_timed {
@@ -58,7 +63,7 @@ impl Client {
         let (grants, ttl_seconds) = (self.rng.chance(1, 3), self.rng.between(1, 2) as i64);
         let keeper = self.keeper.as_mut()?;
         if !groups.contains(&keeper.group) {
-            *keeper = Keeper { group: groups[0], leases: Vec::new() };
+            *keeper = Keeper { group: groups[0], leases: Vec::new(), ..*keeper };
         }
         let next = keeper.leases.iter().min_by_key(|kept| kept.due_us);
         let call = match next {
@@ -75,7 +80,8 @@ impl Client {
     /// its next keepalive for about the time when it would expire. If the lease is gone, forgets
     /// it.
     pub(super) fn keeper_answered(&mut self, began_us: u64, call: &Call, answer: &Answer) {
-        let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(2, 3));
+        let late_of_three = self.keeper.as_ref().map_or(0, |keeper| keeper.late_of_three);
+        let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(late_of_three, 3));
         let (before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
         let Some(keeper) = &mut self.keeper else { return };
         let (id, ttl_seconds) = match (call, answer) {

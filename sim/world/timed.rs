@@ -52,8 +52,11 @@ pub fn on_call(world: &mut World, id: CallId, group: GroupId, call: &Call) {
 
 /// Checks that a renewal which has found its lease expired had come too late.
 pub fn on_reply(world: &mut World, id: CallId, open: &Open<Call>, answer: &Answer) -> Checked {
+    // The member may have repeated the renewal just before it got the answer.
+    let now_us = world.now_us;
+    let repeated_us = now_us + world.judge().longest_us(now_us, Demand::Renewal, open.member);
     let renewals = &mut world.app.renewals;
-    renewals.expect(open.group, &open.call, world.now_us);
+    renewals.expect(open.group, &open.call, repeated_us);
 
     let Some(due_us) = renewals.promised_us.remove(&id) else { return Ok(()) };
     let (Call::KeepAlive(lease), Answer::KeptAlive { ttl_seconds: 0 }) = (&*open.call, answer)
@@ -72,7 +75,7 @@ pub fn on_reply(world: &mut World, id: CallId, open: &Open<Call>, answer: &Answe
         member: open.member,
         demands: vec![Demand::Renewal],
         began_us: open.began_us,
-        ended_us: world.now_us,
+        ended_us: now_us,
         end: RequestEnd::Served,
         stages: Vec::new(),
     };

@@ -132,12 +132,18 @@ impl Judge {
         }
     }
 
-    /// Records that `member` runs again. It gets the time to connect, and to fetch what it has missed.
-    pub fn on_return(&mut self, now_us: u64, member: usize) {
+    /// Returns how long `demand` may take at `member` under any leader that can serve it.
+    pub fn longest_us(&self, now_us: u64, demand: Demand, member: usize) -> u64 {
         let mut paths = self.paths(Standard::MembersUsed, now_us, now_us);
         paths.present = (0..self.timing.members).collect();
-        let writes_us = paths.present.iter().map(|it| paths.demand_us(Demand::Write, member, *it));
-        let write_us = writes_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
+
+        let each_us = paths.present.iter().map(|leader| paths.demand_us(demand, member, *leader));
+        each_us.filter(|us| *us < NEVER_US).max().unwrap_or(0)
+    }
+
+    /// Records that `member` runs again. It gets the time to connect, and to fetch what it has missed.
+    pub fn on_return(&mut self, now_us: u64, member: usize) {
+        let write_us = self.longest_us(now_us, Demand::Write, member);
 
         // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
         let catch_up_us = self.timing.redial_us + self.timing.tick_us + 3 * write_us;

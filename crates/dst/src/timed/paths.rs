@@ -9,6 +9,10 @@ use crate::plan::{MS, Plan};
 /// The syncs of the checkpoint that is running, and of the one that a write may have to wait for.
 const CHECKPOINT_SYNCS: u64 = 16;
 
+/// The load fills the memory for unsaved writes in about this many election timeouts. A store that needs
+/// longer is overloaded, and its backlog has no bound.
+const FILLING_ELECTIONS: u64 = 3;
+
 /// The interval at which a leader looks for expired leases.
 const EXPIRY_SCAN_US: u64 = 500 * MS;
 
@@ -117,8 +121,12 @@ impl Paths<'_> {
 
     /// Returns how long a write can wait for memory, which only a checkpoint frees.
     fn checkpoint_us(&self, member: usize) -> u64 {
+        let wait_us = CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store);
         match self.standard {
-            Standard::MembersUsed => CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store),
+            Standard::MembersUsed if wait_us > FILLING_ELECTIONS * self.timing.election_us => {
+                NEVER_US
+            }
+            Standard::MembersUsed => wait_us,
             Standard::BestQuorum => 0,
         }
     }
@@ -135,7 +143,7 @@ impl Paths<'_> {
     }
 
     /// Returns the time until `to` has handled a message. A connection needs both directions.
-    fn hop_us(&self, from: usize, to: usize) -> u64 {
+    pub fn hop_us(&self, from: usize, to: usize) -> u64 {
         if from == to {
             return 0;
         }

@@ -52,10 +52,10 @@ impl Plan {
         let has_bad_store = LastingFaults::of(self).0.iter().any(is_store);
         let bytes = pick(rng, &[64, 1_000, 1_000, LARGE_VALUE_BYTES]);
         self.value_bytes_max = if has_bad_store { LARGE_VALUE_BYTES } else { bytes };
-        self.wal_tail_bytes = self.wal_tail_bytes.min(64 << 10);
+        self.wal_tail_bytes = 64 << 10;
 
         self.clients = self.clients.min(3);
-        self.keepers = pick(rng, &[0, 2, 4]);
+        self.keepers = pick(rng, &[0, 3, 3, 3]);
         self.think_us = 3 * self.tick_us;
         self.has_own_deadlines = false;
         self.timeout_us = self.request_timeout_us() + 3 * self.election_us();

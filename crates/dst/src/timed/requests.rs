@@ -242,15 +242,25 @@ impl Judge {
     /// Checks a renewal that has found its timer ended, although that was to last until `due_us`.
     pub fn check_late_renewal(&mut self, renewal: &Request, due_us: u64) -> Checked {
         let Request { group, member, began_us, ended_us, .. } = *renewal;
-        let faults = Vec::from_iter(self.faults.begun_by(ended_us).filter(|it| it.affects(member)));
+        let is_throughout =
+            |it: &&Tenure| self.settled_at_us(renewal, it) <= began_us && ended_us < it.until_us;
+        let mut tenures = self.tenures.get(&group).into_iter().flatten();
+        let Some(leader) = tenures.rfind(is_throughout).map(|it| it.member) else { return Ok(()) };
 
         // A starved process may not have read the renewal yet.
-        let is_starved = faults.iter().any(|it| it.fault == Fault::Starved);
-        if is_starved || self.leader_during(group, began_us, ended_us) != Some(member) {
+        let paths = self.paths(Standard::MembersUsed, began_us, ended_us);
+        let is_starved =
+            paths.faults.iter().any(|it| it.fault == Fault::Starved && it.affects(leader));
+        let is_forwarded = member != leader;
+        let is_lost = is_forwarded && !paths.stays_in_touch(member, leader);
+        if is_starved || is_lost || !paths.present.contains(&member) {
             return Ok(());
         }
 
-        let (arrived_us, lasting) = (began_us + self.timing.client_us, self.lasting(renewal));
+        let way_us = self.timing.client_us + paths.step_us(member) + paths.hop_us(member, leader);
+        let (handled_us, lasting) = (began_us + way_us, self.lasting(renewal));
+        let arrived_us = handled_us - paths.step_us(leader);
+
         let check = |until_us: u64, cause: &str| {
             ensure!(
                 until_us >= due_us,
@@ -263,8 +273,7 @@ impl Judge {
             Ok(())
         };
 
-        let step_us = self.paths(Standard::MembersUsed, began_us, ended_us).step_us(member);
-        check(arrived_us + step_us, "had reached the leader's core")?;
+        check(handled_us, "had reached the leader's core")?;
         self.defer(Unmasked::LostLease, check(arrived_us, "was waiting for the leader's disk"));
         Ok(())
     }
