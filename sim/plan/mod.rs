@@ -192,6 +192,8 @@ impl Plan {
         }
         // A call that waits must not keep its client from trying the other members.
         if plan.is_timed {
+            // The bound for an expiry knows only the renewals that are calls of their own.
+            plan.has_long_renewals = false;
             (plan.pipeline, plan.cold_keys) = (64, plan.cold_keys.min(8));
             plan.ops.extend([(OpKind::LeaseGrant, 2), (OpKind::LeaseKeepAlive, 5), (OpKind::Alarm, 0)]);
         }

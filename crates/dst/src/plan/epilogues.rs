@@ -8,14 +8,15 @@ use super::{Seed, variation};
 use crate::faults::Fault;
 use std::collections::BTreeMap;
 
-/// The faults that occur only in an epilogue.
+/// The faults that occur only in an epilogue. The costly ones come last, so that a short search runs
+/// them only once.
 pub const EPILOGUES: [Fault; 6] = [
-    Fault::RangeDamage,
-    Fault::IdleDamage,
     Fault::KnownLimit,
-    Fault::DeletedFiles,
     Fault::OlderCopy,
     Fault::UnknownTree,
+    Fault::DeletedFiles,
+    Fault::IdleDamage,
+    Fault::RangeDamage,
 ];
 
 /// Of the seeds that draw an epilogue's fault, one in this many keeps it.
