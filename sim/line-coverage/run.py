@@ -30,11 +30,12 @@ OTHERS = {
 }
 HARNESSES = ("/harness.rs", "/fuzz.rs")
 DEFAULT_SEEDS = {"members": range(1, 1001), "servers": range(1, 101), "applications": range(1, 101), "threads": range(1, 101)}
-# Every tenth seed also runs as a small world.
+# Every tenth seed also runs as a small world, and as a timed run.
 SMALL = "/brief:1/small:2/with.burst:1/with.held-worker:1"
+TIMED = "/brief:1/timed:1"
 COMPARED_SEEDS = {"members": range(1, 101), "servers": range(1, 13)}
 RUNS = {
-    "sim": {tier: [*map(str, seeds), *(f"{seed}{SMALL}" for seed in seeds[::10])] for tier, seeds in DEFAULT_SEEDS.items()},
+    "sim": {tier: [*map(str, seeds), *(f"{seed}{it}" for it in (SMALL, TIMED) for seed in seeds[::10])] for tier, seeds in DEFAULT_SEEDS.items()},
     "wide": {tier: [f"{seed}/brief:1" for seed in seeds] for tier, seeds in COMPARED_SEEDS.items()},
     "small": {tier: [f"{seed}/brief:1/small:2" for seed in seeds] for tier, seeds in COMPARED_SEEDS.items()},
 }

@@ -5,7 +5,6 @@
 
 use super::{MS, OpKind, Plan, SECOND, pick};
 use quorate_dst::faults::Fault;
-use quorate_dst::plan::epilogues::EPILOGUES;
 use quorate_dst::plan::{MANY_GROUPS, variation};
 use quorate_dst::{field_of, listed};
 
@@ -115,7 +114,7 @@ impl Plan {
         // These would start further clusters of the same size, or elect all leaders several more times.
         use Fault::{CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade};
         let costly = [CoreOnly, Inherited, NoSpace, Restored, SharedBlocks, StandAlone, Upgrade];
-        for fault in EPILOGUES.into_iter().chain(costly) {
+        for fault in Fault::EPILOGUES.into_iter().chain(costly) {
             self.faults.insert(fault, false);
         }
     }

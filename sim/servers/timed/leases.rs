@@ -14,8 +14,8 @@ use tonic::{Status, Streaming};
 
 /// A lease, and when its last acknowledged grant or renewal was sent.
 #[derive(Clone, Copy)]
-struct Lease {
-    id: i64,
+pub(super) struct Lease {
+    pub id: i64,
     ttl_us: u64,
     renewed_us: u64,
 }
@@ -26,7 +26,7 @@ struct KeepAlives {
     responses: Streaming<pb::LeaseKeepAliveResponse>,
 }
 
-async fn grant(run: &TimedRun, host: usize, elections: u64) -> Option<Lease> {
+pub(super) async fn grant(run: &TimedRun, host: usize, elections: u64) -> Option<Lease> {
     let ttl = (elections * run.world.plan.election_us()).div_ceil(SECOND) as i64;
     let (renewed_us, mut leases) = (run.now_us(), LeaseClient::new(run.channel(host)));
 

@@ -1,11 +1,12 @@
 //! A timed run of whole servers, as `quorate_dst::timed` describes it.
 //!
-//! `faults` injects the faults. `requests`, `watches` and `leases` are the clients, of which each member
-//! has its own. `readiness` and `diagnosis` check what an operator is told meanwhile.
+//! `faults` injects the faults. `requests`, `watches`, `leases` and `locks` are the clients.
+//! `readiness` and `diagnosis` check what an operator is told meanwhile.
 
 mod diagnosis;
 mod faults;
 mod leases;
+mod locks;
 mod readiness;
 mod requests;
 mod watches;
@@ -82,6 +83,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
         tasks::spawn(readiness::probe(run.clone(), host));
     }
     tasks::spawn(leases::abandon(run.clone()));
+    tasks::spawn(locks::pass_on(run.clone()));
     faults::spawn(&run);
 
     while world.recorder.now_us() < world.plan.chaos_us && !world.recorder.is_broken() {
@@ -210,9 +212,18 @@ impl TimedRun {
         self.world.recorder.check(checked);
     }
 
-    /// Makes a call, and judges it. Returns the response if there is one.
+    /// Makes a call to the clients' keyspace, and judges it. Returns the response if there is one.
     async fn call<T>(
         &self,
+        about: (&str, usize, &[Demand]),
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Option<T> {
+        self.call_in(self.keyspace.group, about, call).await
+    }
+
+    async fn call_in<T>(
+        &self,
+        group: GroupId,
         (what, host, demands): (&str, usize, &[Demand]),
         call: impl Future<Output = Result<T, Status>>,
     ) -> Option<T> {
@@ -224,7 +235,7 @@ impl TimedRun {
             First::A(Err(status)) => (self.end_of(host, &status), None),
             First::B(()) => (RequestEnd::Unanswered, None),
         };
-        let request = Request { end, ..self.request(what, host, demands, began_us) };
+        let request = Request { group, end, ..self.request(what, host, demands, began_us) };
         self.world
             .recorder
             .note(|| format!("{host} ends {what} of {began_us} us: {:?}", request.end));

@@ -4,7 +4,11 @@ use super::TimedRun;
 use crate::servers::rpc::Channel;
 use crate::servers::tasks;
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::api::proto::etcdserverpb::request_op::Request as Operation;
+use quorate::kv::types::GroupId;
 use quorate_dst::timed::Demand;
 use quorate_raft::types::prng::Prng;
 use std::sync::Arc;
@@ -27,29 +31,54 @@ pub(super) async fn send(run: Arc<TimedRun>, host: usize) {
 
 async fn send_one(run: Arc<TimedRun>, host: usize, mut rng: Prng) {
     let channel = run.channel(host);
-    match rng.below(8) {
-        0..4 => {
-            let bytes = rng.below(run.world.plan.value_bytes_max as u64);
-            let value = Vec::from_iter((0..bytes).map(|_| rng.next_u64() as u8)).into();
-            let put = pb::PutRequest { key: KEY.into(), value, ..Default::default() };
-
+    match rng.below(12) {
+        0..6 => write(&run, host, &mut rng).await,
+        6 => {
             let mut kv = KvClient::new(channel);
-            let response = run.call(("a put", host, &[Demand::Write]), kv.put(put)).await;
-            if let Some(header) = response.and_then(|it| it.into_inner().header) {
-                run.watches.on_write(header.revision, run.now_us());
-            }
-        }
-        4 => {
-            let range =
-                pb::RangeRequest { key: KEY.into(), serializable: true, ..Default::default() };
-            let mut kv = KvClient::new(channel);
+            let range = pb::RangeRequest { serializable: true, ..range() };
             run.call(("a serializable read", host, &[Demand::Local]), kv.range(range)).await;
+        }
+        7 => {
+            let mut cluster = ClusterClient::new(channel);
+            let list = cluster.member_list(pb::MemberListRequest { linearizable: true });
+            run.call_in(GroupId::ROOT, ("a member list", host, &[Demand::Read]), list).await;
+        }
+        8 => {
+            let mut leases = LeaseClient::new(channel);
+            let query = leases.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 1, keys: true });
+            run.call(("a query for a TTL", host, &[Demand::Renewal, Demand::Read]), query).await;
         }
         _ => _ = run.call(("a read", host, &[Demand::Read]), read(channel)).await,
     }
 }
 
+/// Changes the key with a put, or with a transaction that also reads it.
+async fn write(run: &TimedRun, host: usize, rng: &mut Prng) {
+    let bytes = rng.below(run.world.plan.value_bytes_max as u64);
+    let value = Vec::from_iter((0..bytes).map(|_| rng.next_u64() as u8)).into();
+    let put =
+        pb::PutRequest { key: KEY.into(), value, prev_kv: rng.chance(1, 4), ..Default::default() };
+
+    let mut kv = KvClient::new(run.channel(host));
+    let header = if rng.chance(1, 3) {
+        let operations = [Operation::RequestRange(range()), Operation::RequestPut(put)];
+        let success = operations.map(|it| pb::RequestOp { request: Some(it) }).into();
+        let txn = kv.txn(pb::TxnRequest { success, ..Default::default() });
+        let response =
+            run.call(("a transaction", host, &[Demand::Write, Demand::Local]), txn).await;
+        response.and_then(|it| it.into_inner().header)
+    } else {
+        let response = run.call(("a put", host, &[Demand::Write]), kv.put(put)).await;
+        response.and_then(|it| it.into_inner().header)
+    };
+
+    header.inspect(|header| run.watches.on_write(header.revision, run.now_us()));
+}
+
+fn range() -> pb::RangeRequest {
+    pb::RangeRequest { key: KEY.into(), ..Default::default() }
+}
+
 pub async fn read(channel: Channel) -> Result<(), Status> {
-    let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-    KvClient::new(channel).range(range).await.map(drop)
+    KvClient::new(channel).range(range()).await.map(drop)
 }

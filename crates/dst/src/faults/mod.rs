@@ -157,6 +157,17 @@ impl Fault {
     pub const RACES: [Fault; 4] =
         [Fault::Burst, Fault::HeldMessage, Fault::HeldWorker, Fault::OperatorStep];
 
+    /// The faults that occur only in an epilogue. The costly ones come last, so that a short search runs
+    /// them only once.
+    pub const EPILOGUES: [Fault; 6] = [
+        Fault::KnownLimit,
+        Fault::OlderCopy,
+        Fault::UnknownTree,
+        Fault::DeletedFiles,
+        Fault::IdleDamage,
+        Fault::RangeDamage,
+    ];
+
     /// The faults that last to the end of a timed run, and that no other run has.
     pub const LASTING: [Fault; 11] = [
         Fault::SlowWal,

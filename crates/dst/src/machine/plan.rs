@@ -2,7 +2,6 @@
 
 use crate::faults::Fault;
 use crate::job::Job;
-use crate::plan::epilogues::EPILOGUES;
 use crate::plan::{MS, SECOND, Seed, pick};
 use Fault::*;
 use std::fmt::Debug;
@@ -65,7 +64,7 @@ impl Plan {
         let mut certain = FAMILIES[seed.number as usize % FAMILIES.len()].to_vec();
         certain.retain(|fault| shape.faults.contains(fault));
         if !(seed.number / FAMILIES.len() as u64).is_multiple_of(EPILOGUE_ROUNDS) {
-            certain.retain(|fault| !EPILOGUES.contains(fault));
+            certain.retain(|fault| !Fault::EPILOGUES.contains(fault));
         }
         if shape.faults != Fault::ALL && !shape.faults.is_empty() {
             certain.push(pick(rng, &shape.faults));

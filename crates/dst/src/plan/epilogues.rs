@@ -8,17 +8,6 @@ use super::{Seed, variation};
 use crate::faults::Fault;
 use std::collections::BTreeMap;
 
-/// The faults that occur only in an epilogue. The costly ones come last, so that a short search runs
-/// them only once.
-pub const EPILOGUES: [Fault; 6] = [
-    Fault::KnownLimit,
-    Fault::OlderCopy,
-    Fault::UnknownTree,
-    Fault::DeletedFiles,
-    Fault::IdleDamage,
-    Fault::RangeDamage,
-];
-
 /// Of the seeds that draw an epilogue's fault, one in this many keeps it.
 const KEPT_ONE_IN: u64 = 6;
 
@@ -27,7 +16,7 @@ pub fn sample(seed: &Seed, faults: &mut BTreeMap<Fault, bool>) {
     // The search repeats a plan with `AGAIN`, and must not repeat its epilogue each time.
     let again = variation::value(seed, variation::AGAIN).unwrap_or(0);
     let mut rng = seed.stream(&format!("epilogues-{again}"));
-    for epilogue in EPILOGUES {
+    for epilogue in Fault::EPILOGUES {
         if !rng.chance(1, KEPT_ONE_IN) {
             faults.insert(epilogue, false);
         }

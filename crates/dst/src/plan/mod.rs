@@ -8,7 +8,7 @@
 //! Unrelated choices use separate random streams, so that removing one choice does not change the
 //! others.
 
-pub mod epilogues;
+mod epilogues;
 mod member_settings;
 pub mod releases;
 pub mod scenario;

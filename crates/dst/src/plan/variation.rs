@@ -12,7 +12,6 @@
 //! | `/again:7` | the same plan, with other decisions from the start |
 //! | `/crash.1.4500123:77` | a `Branch` at 4.500123 s, which crashes member 1; 77 seeds its details |
 
-use super::epilogues::EPILOGUES;
 use super::scenario::MOVES;
 use super::{MS, Plan, SECOND, Seed, pick};
 use crate::faults::Fault;
@@ -140,7 +139,7 @@ impl Plan {
             // Long enough for the recovery to begin, so that the next branch can aim at it.
             self.branch_end_us = at_us + (3 + word % 3) * self.election_us();
             // A branch would only repeat its parent's epilogues.
-            self.faults.extend(EPILOGUES.map(|it| (it, false)));
+            self.faults.extend(Fault::EPILOGUES.map(|it| (it, false)));
             if !self.on(fault) && allows(self, fault) {
                 self.aimed.insert(fault, true);
                 // Checks must know of the fault. This one would also change how the run begins.

@@ -15,7 +15,6 @@ use crate::faults::Fault::{self, *};
 use crate::job::Outcome;
 use crate::kit::trace::hash_bytes;
 use crate::nemesis::log_uniform;
-use crate::plan::epilogues::EPILOGUES;
 use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, TIMED, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
@@ -91,9 +90,10 @@ pub struct Space {
 impl Space {
     /// Returns the space of a tier that runs in `World`.
     pub fn of(faults: &[Fault]) -> Space {
-        let epilogues = EPILOGUES.into_iter().filter(|it| faults.contains(it)).collect();
-        let is_added =
-            |it: &Fault| !it.is_servers_only() && !it.is_lasting() && !EPILOGUES.contains(it);
+        let epilogues = Fault::EPILOGUES.into_iter().filter(|it| faults.contains(it)).collect();
+        let is_added = |it: &Fault| {
+            !it.is_servers_only() && !it.is_lasting() && !Fault::EPILOGUES.contains(it)
+        };
         let faults = Vec::from_iter(faults.iter().copied().filter(is_added));
 
         // These two change the plan, and thereby the run before the branch.
@@ -142,7 +142,7 @@ fn horizon(n: u64) -> u64 {
 }
 
 fn is_epilogue((name, _): &(String, u64)) -> bool {
-    EPILOGUES.iter().any(|epilogue| name.strip_prefix(WITH) == Some(epilogue.name()))
+    Fault::EPILOGUES.iter().any(|epilogue| name.strip_prefix(WITH) == Some(epilogue.name()))
 }
 
 impl Search {

@@ -11,7 +11,7 @@ use crate::kit::raft::{Checked, LogShape, Violation};
 use crate::{broken, ensure};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::Disk;
-use quorate_engine::types::{GroupId, LogIndex, NodeId, StorageError, Term};
+use quorate_engine::types::{GroupId, LogIndex, StorageError};
 use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::{Record, Wal, WalOptions};
 use std::collections::BTreeMap;
@@ -24,29 +24,6 @@ const LENGTHS_ONE_IN: u64 = 32;
 const CHECKPOINTS_ONE_IN: u64 = 8;
 /// The directories through which a start finds the store.
 const STORE_DIRS: [&str; 3] = ["/data", "/data/member", "/data/member/snap"];
-
-/// What decides whether the sync of a member's latest WAL batch is checked.
-#[derive(Default)]
-pub struct LatestBatch {
-    /// The term and vote that were last written for each group.
-    votes: BTreeMap<GroupId, (Term, NodeId)>,
-    has_new_vote: bool,
-    /// The bytes that the batch's write has left for its sync.
-    unsynced_bytes: u64,
-}
-
-impl LatestBatch {
-    pub(super) fn on_write(&mut self, records: &[Record], unsynced_bytes: u64) {
-        self.unsynced_bytes = unsynced_bytes;
-        self.has_new_vote = false;
-        for record in records {
-            if let Record::HardState { group, hard } = record {
-                let vote = (hard.term, hard.vote);
-                self.has_new_vote |= self.votes.insert(*group, vote) != Some(vote);
-            }
-        }
-    }
-}
 
 impl<A: Application> World<A> {
     /// Reads member `m`'s disk as a power failure would leave it. Returns `None` if that may have

@@ -9,7 +9,7 @@ use crate::kit::handshake::Endpoint;
 use crate::kit::raft::{LogShape, RaftState};
 use crate::kit::trace::hash_bytes;
 use crate::plan::{Plan, pick};
-use crate::world::durability::LatestBatch;
+use crate::world::latest_batch::LatestBatch;
 use crate::world::limits::with_small_limits;
 use quorate_engine::apply::Applier;
 use quorate_engine::apply::meta::GroupMeta;

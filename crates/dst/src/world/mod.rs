@@ -23,6 +23,7 @@ mod event;
 mod failover_checks;
 mod idle_checks;
 pub mod inject;
+mod latest_batch;
 mod lifecycle;
 pub mod limits;
 pub mod live_member;
