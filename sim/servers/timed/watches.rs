@@ -95,6 +95,7 @@ async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
     while let Some(response) = responses.message().await? {
         let revisions = response.events.iter().filter_map(|it| Some(it.kv.as_ref()?.mod_revision));
         let Some(newest) = revisions.max() else { continue };
+        run.world.recorder.note(|| format!("{host} has sent the events up to revision {newest}"));
 
         let wait = {
             let watcher = &mut lock(&run.watches.0)[host];

@@ -121,6 +121,10 @@ impl Judge {
                 continue;
             }
 
+            if self.may_be_lost(request, leader) {
+                continue;
+            }
+
             let start_us = from_us.max(self.settled_at_us(request, tenure));
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
@@ -135,6 +139,16 @@ impl Judge {
             );
         }
         Ok(())
+    }
+
+    /// A frozen member's connections can time out. A write that they lose is resent only to another leader.
+    fn may_be_lost(&self, request: &Request, leader: usize) -> bool {
+        let was_frozen = |member| {
+            let mut absences = self.absences(member, request.began_us, request.ended_us);
+            absences.any(|it| it.how == Absence::Silent)
+        };
+        let is_forwarded = request.demands.contains(&Demand::Write) && request.member != leader;
+        is_forwarded && request.end != RequestEnd::Served && (was_frozen(request.member) || was_frozen(leader))
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells

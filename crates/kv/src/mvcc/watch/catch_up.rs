@@ -188,7 +188,11 @@ impl Hub {
         let watcher = self.watchers.get_mut(&key).expect("a picked watcher exists");
         self.synced.remove(&watcher.request.range, key);
         watcher.synced = false;
+        let stream = watcher.stream;
         self.advance(key, revision);
+
+        // The stream's task asks for a pass. With an empty queue, nothing else would wake it.
+        self.announce(stream);
     }
 
     /// Records that an unsynced watcher has been sent all revisions before `next`, and marks it as

@@ -685,13 +685,19 @@ impl Hub {
         }
         stream.events += out.events();
         stream.queue.push_back((out, bytes));
+        self.announce(id);
+    }
+
+    /// Marks a stream as ready, so that its task is woken.
+    pub(super) fn announce(&mut self, id: StreamId) {
+        let stream = self.streams.get_mut(&id).expect("an announced stream is open");
         if !stream.announced {
             stream.announced = true;
             self.ready.push(id);
         }
     }
 
-    /// Returns the streams that have gained messages to send since the last call.
+    /// Returns the streams that have gained messages to send, or unsynced watchers, since the last call.
     pub fn take_ready(&mut self) -> Vec<StreamId> {
         std::mem::take(&mut self.ready)
     }

@@ -133,9 +133,9 @@ impl Hub {
             watcher: key,
             header: self.revision,
         });
-        if !std::mem::replace(&mut stream.announced, true) {
-            self.ready.push(watcher.stream);
-        }
+
+        let id = watcher.stream;
+        self.announce(id);
     }
 
     #[doc(hidden)]

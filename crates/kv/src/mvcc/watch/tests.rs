@@ -435,6 +435,18 @@ fn ready_streams_are_announced_once() {
 }
 
 #[test]
+fn an_idle_stream_is_announced_when_its_watcher_falls_behind() {
+    let mut world = World::new();
+    world.create("a", "", 0);
+    world.take();
+    world.hub.take_ready();
+
+    world.hub.skip_changes(2, None);
+    assert!(world.hub.wants_pass(STREAM));
+    assert_eq!(world.hub.take_ready(), [STREAM]);
+}
+
+#[test]
 fn prev_kv_is_wanted_while_somebody_does() {
     let mut world = World::new();
     assert!(!world.hub.wants_prev_kv());
