@@ -139,7 +139,9 @@ pub(crate) impl World {
     /// moves away meanwhile has nothing to save.
     fn save_replicas(&mut self, group: GroupId, members: &[usize]) -> Checked {
         let index = self.checkers.safety.committed_index(group);
-        let waited = self.wait(Some(group), &mut |world, _| {
+        let waited = self.wait(Some(group), &mut |world, progress| {
+            world.observe_compaction(members, progress);
+
             let mut is_saved = true;
             let replicas = world.checkers.safety.confs.newest(group).members();
             for &m in members {

@@ -4,7 +4,7 @@
 
 use super::World;
 use crate::checkers::invariants::is_corrupted;
-use crate::kit::progress::Work;
+use crate::kit::progress::{Progress, Work};
 use crate::kit::raft::Checked;
 use crate::plan::MS;
 use crate::world::Application;
@@ -74,7 +74,7 @@ impl<A: Application> World<A> {
         }
         let mut pending = None;
         let waited = self.wait(None, &mut |world, progress| {
-            progress.remaining(Work("stored versions", None, None), world.versions_held(&members));
+            world.observe_compaction(&members, progress);
             pending = members.iter().find_map(|m| world.pending_work(*m));
             Ok(pending.is_none())
         })?;
@@ -121,6 +121,21 @@ impl<A: Application> World<A> {
         (0..self.slots.len()).filter(is_awake).collect()
     }
 
+    /// Returns whether a follower's heartbeat interval is so much shorter than the leader's that it
+    /// reports the leader as missing between two heartbeats. That keeps the group awake.
+    fn has_impatient_follower(&self, group: GroupId) -> bool {
+        let Some(leader) = self.leader_of(group) else { return false };
+        let heartbeat_ticks = |election_ticks: u32| u64::from(election_ticks / 3).clamp(1, 3);
+        let (tick_us, election_ticks) = self.plan.timeouts_of(self.slots[leader].node);
+        let heartbeat_us = heartbeat_ticks(election_ticks) * tick_us;
+
+        // A follower's first tick of silence can come right after a heartbeat.
+        self.checkers.safety.confs.newest(group).members().iter().any(|follower| {
+            let (tick_us, election_ticks) = self.plan.timeouts_of(*follower);
+            heartbeat_ticks(election_ticks) * tick_us < heartbeat_us
+        })
+    }
+
     fn check_groups_quiesce(&mut self) -> Checked {
         for group in self.groups().into_iter().skip(1) {
             let waited = self.wait(Some(group), &mut |world, progress| {
@@ -128,7 +143,9 @@ impl<A: Application> World<A> {
                 let (timers, time) = world.app.timers_left(group);
                 progress.remaining(Work("timers", None, Some(group)), timers as u64);
                 progress.remaining(Work("time left on timers", None, Some(group)), time as u64);
-                Ok(world.awake(group).is_empty() || !world.groups().contains(&group))
+                Ok(world.awake(group).is_empty()
+                    || !world.groups().contains(&group)
+                    || world.has_impatient_follower(group))
             })?;
             let goal = format!("idle group {group} to quiesce on {:?}", self.awake(group));
             waited.or_fail(rule!("sleepless"), &goal)?;
@@ -158,10 +175,12 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Returns the total number of records on these members, over all groups.
-    fn versions_held(&self, members: &[usize]) -> u64 {
+    /// Reports the removal of compacted records from these members as progress. A long compaction
+    /// takes one checkpoint after another.
+    pub fn observe_compaction(&self, members: &[usize], progress: &mut Progress) {
         let live = members.iter().filter_map(|m| self.slots[*m].live.as_ref());
-        live.flat_map(|live| live.versions()).map(|(_, held)| held).sum()
+        let held = live.flat_map(|live| live.versions()).map(|(_, held)| held).sum();
+        progress.remaining(Work("stored versions", None, None), held);
     }
 
     /// Returns the highest term of each group.

@@ -119,7 +119,11 @@ impl<A: Application> World<A> {
             !live.applier().is_checkpoint_running() && !live.applier().is_defragmenting()
         };
         let goal = format!("member {m} to finish its checkpoints");
-        self.wait_for(rule!("restless"), &goal, |w| w.slots[m].live.as_ref().is_none_or(is_idle))?;
+        let waited = self.wait(None, &mut |world, progress| {
+            world.observe_compaction(&[m], progress);
+            Ok(world.slots[m].live.as_ref().is_none_or(is_idle))
+        })?;
+        waited.or_fail(rule!("restless"), &goal)?;
         if !self.can_repair_all(m) {
             return Ok(());
         }
