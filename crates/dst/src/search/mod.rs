@@ -65,7 +65,7 @@ const ROUND_TRIP_US: (u64, u64) = (200, 30 * MS);
 /// The most suffixes of a seed, which must fit on a line.
 const SUFFIXES_MAX: usize = 16;
 /// One new plan in this many gets the next epilogue.
-const EPILOGUE_INTERVAL: u64 = 5;
+const EPILOGUE_INTERVAL: u64 = 4;
 /// An epilogue reaches many rare probes, so its plan is repeated often. One repetition in this many
 /// keeps the epilogue.
 const EPILOGUE_REPEATED_ONE_IN: u64 = 4;
