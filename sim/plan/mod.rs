@@ -195,7 +195,6 @@ impl Plan {
             // The bound for an expiry knows only the renewals that are calls of their own.
             plan.has_long_renewals = false;
             (plan.pipeline, plan.cold_keys) = (64, plan.cold_keys.min(8));
-            plan.has_long_renewals = false;
             plan.ops.extend([
                 (OpKind::LeaseGrant, 2),
                 (OpKind::LeaseKeepAlive, 5),
