@@ -183,6 +183,14 @@ impl Plan {
             plan.quota_bytes = 0;
             plan.ops.insert(OpKind::Alarm, 0);
         }
+        // The search adds this epilogue seldom, so make sure that it can run. Go by the seed's name,
+        // because a branch drops the epilogue, and must keep the rest of the plan.
+        let suffix = format!("{}{}", variation::WITH, Fault::RangeDamage.name());
+        if variation::value(seed, &suffix) == Some(1) {
+            plan.members = plan.members.max(2);
+            plan.quota_bytes = 0;
+            plan.ops.insert(OpKind::Alarm, 0);
+        }
         // With auth enabled, clients also change users and roles.
         if plan.auth.on {
             plan.ops.insert(OpKind::Users, plan.auth.changes);

@@ -202,7 +202,7 @@ impl Watcher {
     pub fn add_watches(&mut self, count: usize) {
         for number in 0..count {
             let mut watch = self.draw_watch(1);
-            if number % 16 > 0 {
+            if !number.is_multiple_of(16) {
                 let key = key(self.keys.2, false, self.rng.below(self.keys.1));
                 watch.checker.range = KeyRange::single(key);
             }
