@@ -95,8 +95,14 @@ pub fn demands(world: &World, call: &Call, answer: Option<&Answer>) -> Vec<Deman
     };
 
     // A lease that has run out is reported as gone only once its revocation is applied.
-    let is_alive = matches!(answer, Some(Answer::KeptAlive { ttl_seconds: 1.. }));
-    if matches!(call, Call::KeepAlive(_)) && !is_alive {
+    let is_alive = matches!(
+        answer,
+        Some(
+            Answer::KeptAlive { ttl_seconds: 1.. }
+                | Answer::LeaseTtl { remaining_seconds: 0.., .. }
+        )
+    );
+    if matches!(call, Call::KeepAlive(_) | Call::LeaseTtl(_)) && !is_alive {
         demands.push(Demand::Expiry);
     }
 

@@ -136,9 +136,8 @@ impl<'a> Scheduler<'a> {
     pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
         let mut violation = outcome.violation.take();
         // A replay of one seed shows the whole report.
-        if !job.verbose && violation.as_ref().is_some_and(|found| self.meets_finding(job, found)) {
-            return;
-        }
+        violation.take_if(|found| !job.verbose && self.meets_finding(job, found));
+
         let failed = violation.is_some();
         let failures_before = {
             let mut totals = lock(&self.totals);

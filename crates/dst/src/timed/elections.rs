@@ -78,8 +78,11 @@ impl Judge {
         // A slow member may act on a transfer, or on its pre-votes, long after it has got them.
         let is_recent = now_us < tenure.from_us + aftermath_us;
         let may_be_late = is_recent && paths.faults.iter().any(|it| it.fault != Fault::CrashLoop);
+
+        // A rival may have collected its pre-votes before it heard of the winner.
+        let may_be_rival = now_us <= tenure.from_us + paths.election_us();
         ensure!(
-            now_us <= tenure.from_us || may_be_late || !paths.is_steady(tenure.member),
+            may_be_rival || may_be_late || !paths.is_steady(tenure.member),
             "needless-election",
             "group {group}: member {} has lost the leadership of term {}, although a quorum always \
              answers it in time; the run has {}",

@@ -148,7 +148,9 @@ impl Judge {
             absences.any(|it| it.how == Absence::Silent)
         };
         let is_forwarded = request.demands.contains(&Demand::Write) && request.member != leader;
-        is_forwarded && request.end != RequestEnd::Served && (was_frozen(request.member) || was_frozen(leader))
+        is_forwarded
+            && request.end != RequestEnd::Served
+            && (was_frozen(request.member) || was_frozen(leader))
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells
