@@ -26,10 +26,10 @@ pub enum Absence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unmasked {
     LostLease,
+    Readiness,
     StoppedWrites,
     HeldRequest,
     Elections,
-    Readiness,
     Diagnosis,
     SlowRequest,
 }
