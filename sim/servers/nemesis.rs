@@ -17,9 +17,6 @@ use quorate_raft::types::prng::Prng;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-/// The size of the burst that precedes a reset of the tunnels.
-const TUNNEL_BURST_CALLS: u64 = 10;
-
 /// Passes each action, and a number for its details, to `inject` until the plan's fault phase ends.
 pub async fn take_turns(world: &World, members: usize, mut inject: impl FnMut(Act, u64)) {
     let (plan, recorder) = (&world.plan, &world.recorder);
@@ -120,7 +117,7 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
         }
         Act::Reset { .. } => {
             if (number >> 48).is_multiple_of(2) {
-                reset_tunnels(world, number);
+                world.fabric.make_tunnels_fragile();
             }
             let hits_client = (number >> 32).is_multiple_of(4) && world.connections.reset(number);
             if hits_client || world.fabric.reset(number) {
@@ -198,18 +195,6 @@ fn cut_where(world: &World, fault: Fault, is_cut: impl Fn(usize, usize) -> bool)
             world.fabric.cut(from, to, fault);
         }
     }
-}
-
-/// Resets the tunnels while they are in use. Under a light load, few requests would be in them, so a burst
-/// comes first if the workload's keyspace is placed.
-fn reset_tunnels(world: &Arc<World>, number: u64) {
-    let cluster = world.clone();
-    lock(&world.racers).push(tasks::spawn(async move {
-        if cluster.keyspace().is_some_and(|keyspace| keyspace.is_placed) {
-            clients::burst(cluster.clone(), number, TUNNEL_BURST_CALLS).await;
-        }
-        cluster.fabric.reset_tunnels_in_use(number >> 50);
-    }));
 }
 
 fn deafen(world: &Arc<World>, host: usize, for_us: u64) {

@@ -32,6 +32,8 @@ const SYN_RETRY_US: u64 = 700_000;
 const READ_BYTES_MIN: usize = 16 << 10;
 /// The first bytes that a member sends through a tunnel.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
+/// A fragile tunnel breaks at one in this many writes of its accepting end.
+const TUNNEL_RESET_ONE_IN: u64 = 6;
 
 #[derive(Clone, Copy, Default)]
 struct Link {
@@ -93,8 +95,6 @@ struct Stream {
     /// Whether the stream has become a tunnel. Like a client's own connection, a tunnel relies on the
     /// checksums of TCP or TLS, so it is never garbled.
     is_tunnel: bool,
-    /// The number of writes by the accepting end that still succeed before the stream is reset.
-    writes_until_reset: Option<u64>,
 }
 
 impl Stream {
@@ -117,6 +117,7 @@ struct State {
     rng: Prng,
     window: usize,
     is_fault_free: bool,
+    has_fragile_tunnels: bool,
 }
 
 /// All links and streams of one cluster.
@@ -183,6 +184,7 @@ impl Fabric {
                 rng: plan.stream("streams"),
                 window,
                 is_fault_free: false,
+                has_fragile_tunnels: false,
             }),
         })
     }
@@ -346,12 +348,10 @@ impl Fabric {
         true
     }
 
-    /// Resets each tunnel at one of its next responses. A tunnel is idle most of the time, and a reset
-    /// would then change little.
-    pub fn reset_tunnels_in_use(&self, draw: u64) {
-        for stream in self.state().streams.values_mut().filter(|it| it.is_tunnel) {
-            stream.writes_until_reset = Some(draw % 2);
-        }
+    /// Until `heal_all`, resets tunnels just as they carry a response. A tunnel is idle most of the time,
+    /// and a reset would then change little.
+    pub fn make_tunnels_fragile(&self) {
+        self.state().has_fragile_tunnels = true;
     }
 
     /// Flips one bit in a random stream, like the rare corruption that network checksums miss.
@@ -465,15 +465,13 @@ impl Fabric {
         let round_trip =
             self.delay(&mut state, source, sink) + self.delay(&mut state, sink, source);
         let window = state.window;
-        let is_fault_free = state.is_fault_free;
+        let is_fragile = state.has_fragile_tunnels && !state.is_fault_free;
+        let breaks_tunnel = is_fragile && side == 1 && state.rng.chance(1, TUNNEL_RESET_ONE_IN);
         let delay = self.delay(&mut state, source, sink);
         let stream = state.streams.get_mut(&id).expect("checked above");
         stream.is_tunnel |= bytes.starts_with(HTTP2_PREFACE);
-        if let Some(writes) = stream.writes_until_reset.filter(|_| side == 1 && !is_fault_free) {
-            stream.writes_until_reset = writes.checked_sub(1);
-            if writes == 0 {
-                stream.reset(now);
-            }
+        if stream.is_tunnel && breaks_tunnel {
+            stream.reset(now);
         }
 
         let pipe = &mut stream.pipes[side];
@@ -617,7 +615,6 @@ async fn dial(
                         lost: false,
                         garbled: None,
                         is_tunnel: false,
-                        writes_until_reset: None,
                     };
                     state.streams.insert(id, stream);
                     Some((back, Some(id)))

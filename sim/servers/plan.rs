@@ -147,7 +147,9 @@ pub fn plan(seed: &Seed) -> Plan {
     let allowed = Vec::from_iter(FAULTS.iter().copied().filter(|fault| allows(&plan, *fault)));
     plan.faults = Swarm::among(seed, &allowed, is_act).faults;
     for (activity, fault) in COMPANIONS {
-        if plan.on(activity) && seed.stream(&format!("companion-{}", fault.name())).chance(2, 3) {
+        let is_added = variation::value(seed, &format!("{}{}", variation::WITH, activity.name()));
+        let has_activity = plan.on(activity) || is_added == Some(1);
+        if has_activity && seed.stream(&format!("companion-{}", fault.name())).chance(2, 3) {
             plan.faults.insert(fault, true);
         }
     }

@@ -40,7 +40,9 @@ pub struct Watcher {
     /// The revision up to which all events have been received and checked; 0 before the first
     /// stream.
     done: AtomicI64,
-    /// The keyspace that `done` refers to.
+    /// A revision up to which the watcher lacks no event, although its member cannot tell it so.
+    excused: AtomicI64,
+    /// The keyspace that these revisions refer to.
     keyspace: Mutex<Option<Keyspace>>,
 }
 
@@ -64,6 +66,7 @@ impl Watcher {
             no_delete: rng.chance(1, 8),
             fragment: rng.chance(1, 2),
             done: AtomicI64::new(0),
+            excused: AtomicI64::new(0),
             keyspace: Mutex::default(),
         })
     }
@@ -74,7 +77,15 @@ impl Watcher {
 
     /// Returns whether the watcher has received everything up to `revision` of `keyspace`.
     pub fn has_reached(&self, keyspace: &Keyspace, revision: i64) -> bool {
-        lock(&self.keyspace).as_ref() == Some(keyspace) && self.done() >= revision
+        let reached = self.done().max(self.excused.load(Ordering::Relaxed));
+        lock(&self.keyspace).as_ref() == Some(keyspace) && reached >= revision
+    }
+
+    /// Counts the model's revision as reached, if only a progress notification is missing.
+    fn excuse_from_progress(&self, model: &Model) {
+        if self.expected(model, self.done(), model.revision(), true).is_empty() {
+            self.excused.store(model.revision(), Ordering::Relaxed);
+        }
     }
 
     /// Switches to `keyspace`. In a clone, the watcher reads all history that was restored.
@@ -83,6 +94,7 @@ impl Watcher {
         if before.is_some_and(|before| before != *keyspace) {
             let compacted = lock(&world.checker).history.model(keyspace.group).compacted();
             self.done.store(compacted.max(1), Ordering::Relaxed);
+            self.excused.store(0, Ordering::Relaxed);
         }
     }
 

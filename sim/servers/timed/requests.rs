@@ -39,7 +39,7 @@ async fn send_one(run: Arc<TimedRun>, host: usize, mut rng: Prng) {
             run.call(("a serializable read", host, &[Demand::Local]), kv.range(range)).await;
         }
         7 => {
-            let mut cluster = ClusterClient::new(channel);
+            let mut cluster = ClusterClient::new(run.client.channel(host));
             let list = cluster.member_list(pb::MemberListRequest { linearizable: true });
             run.call_in(GroupId::ROOT, ("a member list", host, &[Demand::Read]), list).await;
         }

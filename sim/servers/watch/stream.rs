@@ -3,6 +3,7 @@
 
 use super::Watcher;
 use crate::checkers::invariants::is_corrupted;
+use crate::checkers::model::Model;
 use crate::isolation::lock;
 use crate::plan::pick;
 use crate::servers::leaderless::LeaderlessCheck;
@@ -72,6 +73,7 @@ struct Stream {
 
 struct Open {
     watcher: Arc<Watcher>,
+    start_revision: i64,
     state: State,
     /// The events of the fragments so far.
     fragments: Vec<Event>,
@@ -91,9 +93,20 @@ impl Stream {
 
     fn create(&mut self, watcher: Arc<Watcher>) {
         self.last_id += 1;
-        self.send(RequestUnion::CreateRequest(watcher.request(self.last_id)));
-        let open = Open { watcher, state: State::Requested, fragments: Vec::new() };
+        let request = watcher.request(self.last_id);
+        let start_revision = request.start_revision;
+        self.send(RequestUnion::CreateRequest(request));
+
+        let open = Open { watcher, start_revision, state: State::Requested, fragments: Vec::new() };
         self.open.insert(self.last_id, open);
+    }
+
+    /// As in etcd, a member ignores the request while one of the watchers starts at a future revision.
+    fn request_progress(&self, model: &Model) {
+        self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        if self.open.values().any(|open| open.start_revision > model.revision()) {
+            self.open.values().for_each(|open| open.watcher.excuse_from_progress(model));
+        }
     }
 }
 
@@ -140,7 +153,7 @@ impl Client {
                     First::A(Ok(Some(response))) => response,
                     First::B(()) if silence < silence_max => {
                         silence += 1;
-                        stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                        stream.request_progress(lock(&world.checker).history.model(keyspace.group));
                         continue;
                     }
                     _ => break,

@@ -72,6 +72,9 @@ const CORPUS_SEEDS_MAX: usize = 1_000;
 /// Starting a member takes about as long as this many events.
 const EVENTS_PER_START: u64 = 300;
 
+/// For this many runs, the search mostly makes new plans.
+const YOUNG_RUNS: u64 = 32;
+
 /// What the search may vary in a tier.
 #[derive(Clone, Default)]
 pub struct Space {
@@ -176,8 +179,11 @@ impl Search {
         {
             return Some(seed);
         }
-        // At first, nearly every new plan reaches something new.
-        let is_new = self.rng.chance(if self.started < 32 { 9 } else { 4 }, 12);
+
+        // At first, nearly every new plan reaches something new. That holds for each part of a tier.
+        let parts = BTreeSet::from_iter(&self.space.parts).len().max(1) as u64;
+        let is_young = self.started < YOUNG_RUNS * parts;
+        let is_new = self.rng.chance(if is_young { 9 } else { 4 }, 12);
         let derived = if is_new { None } else { self.derive() };
         Some(derived.unwrap_or_else(|| self.new_plan()))
     }
