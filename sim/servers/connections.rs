@@ -90,8 +90,7 @@ impl Connections {
         let keyspace = request.headers().get(KEYSPACE_HEADER).cloned();
         let mut sender = self.connect(target, keyspace).await?;
 
-        let (call, call_ended) = oneshot::channel();
-        let request = request.map(|body| Body::new(RequestBody { body, call_ended }));
+        let (request, call) = cancellable(request);
         let response = sender.try_send_request(request).await.map_err(|error| {
             let is_unprocessed = error.message().is_some() || is_refusal(error.error());
             if is_unprocessed { Failure::Unprocessed } else { Failure::Lost }
@@ -230,6 +229,12 @@ async fn both(first: impl Future<Output = ()>, second: impl Future<Output = ()>)
         First::A(()) => second.await,
         First::B(()) => first.await,
     }
+}
+
+/// Returns `request` with a body that fails once the returned sender is dropped.
+pub fn cancellable(request: Request<Body>) -> (Request<Body>, oneshot::Sender<()>) {
+    let (call, call_ended) = oneshot::channel();
+    (request.map(|body| Body::new(RequestBody { body, call_ended })), call)
 }
 
 /// A request's body that cancels its stream once the caller has dropped the response. hyper would keep

@@ -5,7 +5,7 @@
 //! Every message is encoded and decoded as on the wire; only the HTTP framing is missing. Such a request
 //! does not delay a graceful stop.
 
-use super::connections::{Delays, delay_us};
+use super::connections::{Delays, cancellable, delay_us};
 use super::failure::{Failure, Lost};
 use super::process::SimProcess;
 use super::select::{First, race};
@@ -61,6 +61,8 @@ fn serve(
     parts: mpsc::Sender<Part>,
 ) {
     sim_process.spawn(async move {
+        // A tunnel may have taken the request's body, which must end with the call.
+        let (request, _call) = cancellable(request);
         let via = ConnectionInfo::default();
         let response = match race(head.closed(), front.answer(request, &via)).await {
             First::A(()) => return,

@@ -10,6 +10,7 @@ use crate::checkers::call::{Answer, Call};
 use crate::plan::{MS, Plan, SECOND};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{Command, GroupId, LeaseId};
+use quorate_dst::nemesis::log_uniform;
 
 /// Maximum number of leases that one client keeps alive at a time.
 const LEASES_MAX: usize = 4;
@@ -29,6 +30,8 @@ pub(super) struct Keeper {
     group: GroupId,
     /// Of three keepalives, this many are sent just after the lease would expire.
     late_of_three: u64,
+    /// Whether the other keepalives mostly come at the last moment.
+    is_punctual: bool,
     leases: Vec<HeldLease>,
 }
 
@@ -39,7 +42,8 @@ impl Client {
 
         // A timed run can judge only the keepalives that come in time.
         let late_of_three = if plan.is_timed { client.rng.below(2) } else { 2 };
-        client.keeper = Some(Keeper { group, late_of_three, leases: Vec::new() });
+        let is_punctual = plan.is_timed;
+        client.keeper = Some(Keeper { group, late_of_three, is_punctual, leases: Vec::new() });
 
         // It repeats a keepalive until that is answered, which would be no light load.
         if plan.is_timed {
@@ -82,7 +86,11 @@ impl Client {
     pub(super) fn keeper_answered(&mut self, began_us: u64, call: &Call, answer: &Answer) {
         let late_of_three = self.keeper.as_ref().map_or(0, |keeper| keeper.late_of_three);
         let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(late_of_three, 3));
-        let (before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
+        let (mut before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
+        if self.keeper.as_ref().is_some_and(|keeper| keeper.is_punctual) {
+            before = log_uniform(self.rng.next_u64(), 5 * MS, SCAN_US);
+        }
+
         let Some(keeper) = &mut self.keeper else { return };
         let (id, ttl_seconds) = match (call, answer) {
             (_, Answer::Wrote { reply: Ok(Reply::LeaseGrant { id, ttl_seconds }), .. }) => {

@@ -122,19 +122,48 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
 
     world.sleep_us(for_us).await;
     if !world.is_quiet() && world.with(host, |machine| machine.process.is_none()) {
-        world.start(host, Role::Operated);
+        restart(&run, host).await;
+    }
+}
+
+/// A start can wait for the member's disks, and its check for corruption can wait for the peers.
+async fn restart(run: &TimedRun, host: usize) {
+    let (world, began_us) = (&run.world, run.now_us());
+    world.start(host, Role::Operated);
+    let process = world.with(host, |it| Some(it.process.as_ref()?.sim_process.clone()));
+    let is_running = || process.as_ref().is_some_and(|it| !it.is_dead()) && !world.is_quiet();
+
+    while is_running() && world.client_port(host).is_none() {
+        world.sleep_us(POLL_US).await;
+        world.recorder.check(check_start(run, host, run.now_us() - began_us));
+    }
+    if is_running() {
         lock(&run.judge).on_return(run.now_us(), host);
     }
+}
+
+fn is_stalled(run: &TimedRun, host: usize) -> bool {
+    let stalls = |it: &LastingFault| it.affects(host) && !it.fault.needs_link();
+    lock(&run.judge).faults.0.iter().filter(|it| it.fault != Fault::CrashLoop).any(stalls)
+}
+
+fn check_start(run: &TimedRun, host: usize, took_us: u64) -> Checked {
+    let plan = &run.world.plan;
+    ensure!(
+        took_us <= plan.request_timeout_us() + plan.election_us() || is_stalled(run, host),
+        "slow-request",
+        "member {host} still accepts no clients {} after its start",
+        millis(took_us)
+    );
+    Ok(())
 }
 
 /// The manual allows a graceful stop 15 s with the default timeouts. A stalled member cannot keep that.
 fn check_stop(run: &TimedRun, host: usize, took_us: u64) -> Checked {
     let plan = &run.world.plan;
     let limit_us = plan.request_timeout_us() + STOP_ELECTIONS * plan.election_us();
-    let is_stalled = |it: &LastingFault| it.affects(host) && !it.fault.needs_link();
-
     ensure!(
-        took_us <= limit_us || lock(&run.judge).faults.0.iter().any(is_stalled),
+        took_us <= limit_us || is_stalled(run, host),
         "stop-hangs",
         "member {host} is still running {} after it was asked to stop",
         millis(took_us)

@@ -51,7 +51,7 @@ pub(super) async fn hold(run: Arc<TimedRun>, host: usize) {
             world.sleep_us(world.plan.election_us()).await;
             continue;
         };
-        let margin_us = pick(rng, &[first.ttl_us * 2 / 3, world.plan.tick_us]);
+        let margin_us = pick(rng, &[first.ttl_us * 2 / 3, world.plan.tick_us, 3 * POLL_US]);
         keep_alive(&run, host, leases, margin_us).await;
     }
 }

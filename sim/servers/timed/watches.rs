@@ -38,6 +38,11 @@ impl Watches {
 }
 
 impl Watcher {
+    fn advance(&mut self, newest: i64) {
+        self.revision = newest;
+        self.awaited.retain(|revision, _| *revision > newest);
+    }
+
     /// Describes the wait for the oldest revision, if there is one and the stream is open.
     fn oldest_wait(&self, run: &TimedRun, host: usize) -> Option<Request> {
         let (revision, acknowledged_us) = self.awaited.first_key_value()?;
@@ -72,7 +77,8 @@ pub(super) async fn watch(run: Arc<TimedRun>, host: usize) {
     }
 }
 
-/// Opens a stream, and takes its events until it ends. Returns `Ok` if it could not be opened.
+/// Opens a stream, and takes its events until it ends. Returns `Ok` if it could not be opened, or if a
+/// compaction has overtaken it.
 async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
     let start_revision = lock(&run.watches.0)[host].revision + 1;
     let create = pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
@@ -93,6 +99,11 @@ async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
     lock(&run.watches.0)[host].created_us = Some(run.now_us());
 
     while let Some(response) = responses.message().await? {
+        if response.compact_revision > 0 {
+            lock(&run.watches.0)[host].advance(response.compact_revision - 1);
+            return Ok(());
+        }
+
         let revisions = response.events.iter().filter_map(|it| Some(it.kv.as_ref()?.mod_revision));
         let Some(newest) = revisions.max() else { continue };
         run.world.recorder.note(|| format!("{host} has sent the events up to revision {newest}"));
@@ -100,8 +111,7 @@ async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
         let wait = {
             let watcher = &mut lock(&run.watches.0)[host];
             let wait = watcher.oldest_wait(run, host);
-            watcher.revision = newest;
-            watcher.awaited.retain(|revision, _| *revision > newest);
+            watcher.advance(newest);
             wait
         };
         wait.inspect(|wait| run.judge(wait));

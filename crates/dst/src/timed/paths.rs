@@ -131,6 +131,14 @@ impl Paths<'_> {
         }
     }
 
+    /// Returns how long a change of leader can hold up the core, which then saves a file beside the store.
+    pub fn history_us(&self, member: usize) -> u64 {
+        match self.standard {
+            Standard::MembersUsed => 2 * self.disk_delay_us(member, Device::Store),
+            Standard::BestQuorum => 0,
+        }
+    }
+
     /// A starved process may be waiting when the work arrives, and may have to wait again before its end.
     fn cpu_us(&self, member: usize) -> u64 {
         2 * self.delay_us(|it| it.fault == Fault::Starved && it.affects(member))

@@ -22,8 +22,10 @@ impl Plan {
         self.faults
             .retain(|fault, is_on| *is_on && (fault.is_lasting() || HARMLESS.contains(fault)));
         if !self.faults.keys().any(|fault| fault.is_lasting()) {
+            // Every write needs the WAL, so its delays meet the most code.
+            let weighted = [&Fault::LASTING[..], &[Fault::SlowWal, Fault::StutteringWal]].concat();
             for _ in 0..pick(rng, &[0, 0, 1, 1, 1, 1, 2, 2, 3]) {
-                self.faults.insert(pick(rng, &Fault::LASTING), true);
+                self.faults.insert(pick(rng, &weighted), true);
             }
         }
 

@@ -89,13 +89,32 @@ impl Judge {
         ensure!(
             !matches!(request.end, RequestEnd::Failed(_))
                 || is_timed_out
-                || !self.was_present(member, began_us, ended_us),
+                || !self.was_present(member, began_us, ended_us)
+                || self.may_be_catching_up(member, ended_us),
             "needless-failure",
             "{}, before its timeout; the run has {}",
             request.describe(),
             self.lasting(request)
         );
         Ok(())
+    }
+
+    /// A member that has started refuses some requests until a leader has confirmed that it is current.
+    fn may_be_catching_up(&self, member: usize, now_us: u64) -> bool {
+        let returns = self.absences(member, 0, now_us).map(|it| it.until_us);
+        let Some(returned_us) = returns.max() else {
+            return now_us < FORMING_ELECTIONS * self.timing.election_us;
+        };
+
+        let paths = self.paths(Standard::MembersUsed, returned_us, now_us);
+        let has_confirmed = |tenures: &Vec<Tenure>| {
+            tenures.iter().any(|tenure| {
+                let write_us = paths.demand_us(Demand::Write, member, tenure.member);
+                let current_us = returned_us.max(tenure.from_us + 3 * write_us);
+                paths.is_steady(tenure.member) && current_us <= now_us.min(tenure.until_us)
+            })
+        };
+        !self.tenures.values().all(has_confirmed)
     }
 
     /// Returns the part of the request's time in which its member was present, if there is one.
@@ -121,7 +140,7 @@ impl Judge {
                 continue;
             }
 
-            if self.may_be_lost(request, leader) {
+            if self.may_be_lost(request, &paths, leader) {
                 continue;
             }
 
@@ -141,16 +160,29 @@ impl Judge {
         Ok(())
     }
 
-    /// A frozen member's connections can time out. A write that they lose is resent only to another leader.
-    fn may_be_lost(&self, request: &Request, leader: usize) -> bool {
+    /// Returns whether the request is a write that its member cannot safely resend.
+    fn may_be_lost(&self, request: &Request, paths: &Paths<'_>, leader: usize) -> bool {
+        let Request { group, member, began_us, ended_us, .. } = *request;
+        if !request.demands.contains(&Demand::Write) || request.end == RequestEnd::Served {
+            return false;
+        }
+
+        // A new cluster resends nothing until it has raised its version.
+        if began_us < FORMING_ELECTIONS * self.timing.election_us {
+            return true;
+        }
+
+        // A frozen member's connections can time out, and only another leader gets what they have lost.
         let was_frozen = |member| {
-            let mut absences = self.absences(member, request.began_us, request.ended_us);
+            let mut absences = self.absences(member, began_us, ended_us);
             absences.any(|it| it.how == Absence::Silent)
         };
-        let is_forwarded = request.demands.contains(&Demand::Write) && request.member != leader;
-        is_forwarded
-            && request.end != RequestEnd::Served
-            && (was_frozen(request.member) || was_frozen(leader))
+
+        // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
+        let mut overlapping = self.tenures[&group].iter().filter(|it| began_us < it.until_us);
+        let was_cut_off = overlapping.any(|it| !paths.stays_in_touch(member, it.member));
+
+        was_cut_off || member != leader && (was_frozen(member) || was_frozen(leader))
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells
@@ -178,8 +210,8 @@ impl Judge {
         }
 
         let paths = self.paths(standard, began_us, ended_us);
-        let each_us =
-            self.timing.request_timeout_us + self.timing.tick_us + 3 * paths.step_us(member);
+        let late_us = self.timing.tick_us + 3 * paths.step_us(member) + paths.history_us(member);
+        let each_us = self.timing.request_timeout_us + late_us;
         let limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
         let cause = match standard {
             Standard::MembersUsed => "whatever delays the member",
