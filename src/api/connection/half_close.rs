@@ -160,6 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HalfClose<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_engine::io::tokio_backend::TokioClock;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
@@ -167,7 +168,8 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(64);
         let request = Arc::new(LatestRequest::default());
         request.set(&http::Request::new(()));
-        let mut stream = HalfClose::new(server, request, Duration::from_secs(10));
+        let clock = Arc::new(TokioClock::start());
+        let mut stream = HalfClose::new(server, request, Duration::from_secs(10), clock);
         client.write_all(b"a body").await.unwrap();
         stream.flush().await.unwrap();
         let mut bytes = [0_u8; 64];

@@ -346,9 +346,10 @@ impl<A: Application> World<A> {
         let p = self.slots[m].process;
         let now_ms = self.slots[m].now_ms(self.now_us);
         // In production, the WAL's upkeep waits until the core has nothing to do.
-        let has_input = self.plan.is_timed && !self.slots[m].parked.is_empty();
+        let has_input = !self.slots[m].parked.is_empty();
         let Some(live) = self.slots[m].live.as_mut() else { return };
-        let may_tidy = !has_input && !(self.plan.is_timed && live.is_iteration_end_due);
+        let is_core_idle = !has_input && !live.is_iteration_end_due;
+        let may_tidy = is_core_idle || !self.plan.is_timed;
 
         // Each step is known by whether it syncs. Without damage, a repair job only reads.
         let Engine { log, state, store, .. } = &live.member;
