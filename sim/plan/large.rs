@@ -27,6 +27,8 @@ pub enum Large {
     Watchers,
     /// The cluster has `MANY_GROUPS` groups.
     Groups,
+    /// A lease has more keys than a lowered step takes. This costs little, so it is common.
+    SomeLeasedKeys,
 }
 }
 
@@ -52,6 +54,8 @@ impl Plan {
             Groups
         } else if rng.chance(1, OBJECTS_ONE_IN) {
             pick(&mut rng, &[Keys, LeasedKeys, Leases, Roles, Backlog, Watchers])
+        } else if rng.chance(1, OBJECTS_ONE_IN) {
+            SomeLeasedKeys
         } else {
             Nothing
         }
@@ -60,7 +64,7 @@ impl Plan {
     /// Draws what is large, and adapts the plan to it.
     pub(super) fn with_large(mut self) -> Plan {
         self.large = self.draw_large();
-        if self.large == Large::Nothing {
+        if matches!(self.large, Large::Nothing | Large::SomeLeasedKeys) {
             return self;
         }
 
@@ -69,7 +73,7 @@ impl Plan {
         self.quota_bytes = 0;
 
         match self.large {
-            Large::Nothing | Large::Keys | Large::LeasedKeys => {}
+            Large::Nothing | Large::Keys | Large::LeasedKeys | Large::SomeLeasedKeys => {}
             Large::Leases => self.has_long_renewals = true,
             Large::Roles => {
                 self.auth.on = true;

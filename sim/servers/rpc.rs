@@ -61,6 +61,11 @@ impl Channel {
         }
     }
 
+    /// Makes requests carry only the token that `with_token` sets.
+    pub fn without_login(self) -> Channel {
+        Channel { login: None, ..self }
+    }
+
     /// Selects a keyspace. Requests then carry only the token that `with_token` sets.
     pub fn within(mut self, keyspace: &str) -> Channel {
         self.login = None;
@@ -93,7 +98,7 @@ impl Channel {
             return Some(token.clone());
         }
         let request = AuthenticateRequest { name: user.into(), password: user.into() };
-        let mut client = AuthClient::new(Channel { login: None, ..self.clone() });
+        let mut client = AuthClient::new(self.clone().without_login());
         let token = client.authenticate(request).await.ok()?.into_inner().token;
         lock(&self.world.tokens).insert(login, token.clone());
         Some(token)

@@ -17,6 +17,8 @@ use quorate_raft::types::prng::Prng;
 /// 1,000 keys, checkpoints 1,000 leases, sends a watcher 1,000 revisions, renews 1,024 leases and
 /// deletes 1,024 keys at a time.
 const ITEMS: u64 = 1_100;
+/// More than the step of most plans.
+const SOME_ITEMS: u64 = 40;
 const ROLES: u64 = 40;
 const PERMISSIONS: u64 = 100;
 /// The number of calls that are sent together.
@@ -37,8 +39,9 @@ pub enum Step {
 pub fn steps(plan: &Plan) -> Vec<Step> {
     let rng = &mut plan.stream("object-steps");
     match plan.large {
-        Large::Keys => many_keys(rng, LeaseId::NONE),
-        Large::LeasedKeys => many_keys(rng, lease(0)),
+        Large::Keys => many_keys(rng, ITEMS, LeaseId::NONE),
+        Large::LeasedKeys => many_keys(rng, ITEMS, lease(0)),
+        Large::SomeLeasedKeys => many_keys(rng, SOME_ITEMS, lease(0)),
         Large::Leases => many_leases(rng),
         Large::Roles => many_roles(plan, rng),
         Large::Backlog => waves((0..ITEMS).map(|n| Command::Put(put(n % 8, n, LeaseId::NONE)))),
@@ -65,7 +68,7 @@ fn waves(commands: impl Iterator<Item = Command>) -> Vec<Step> {
     calls.chunks(CALLS_PER_WAVE).map(|wave| Step::Send(wave.to_vec())).collect()
 }
 
-fn many_keys(rng: &mut Prng, lease: LeaseId) -> Vec<Step> {
+fn many_keys(rng: &mut Prng, count: u64, lease: LeaseId) -> Vec<Step> {
     let range = KeyRange::new("a/large/", "a/large0");
     let pause = |rng: &mut Prng| Step::Pause(rng.below(1_500 * MS));
     let mut steps = Vec::new();
@@ -74,7 +77,7 @@ fn many_keys(rng: &mut Prng, lease: LeaseId) -> Vec<Step> {
     }
 
     // The larger txn needs a raised `--max-txn-ops`.
-    let puts = Vec::from_iter((0..ITEMS).map(|n| RequestOp::Put(put(n, n, lease))));
+    let puts = Vec::from_iter((0..count).map(|n| RequestOp::Put(put(n, n, lease))));
     for puts in puts.chunks(pick(rng, &[128, 550])) {
         let txn = TxnRequest { success: puts.to_vec(), ..TxnRequest::default() };
         steps.push(write(Command::Txn(txn)));

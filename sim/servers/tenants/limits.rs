@@ -41,7 +41,10 @@ impl Tenant {
             self.write().await?;
         }
         self.grant(1).await;
-        let (keys, leases, watchers) = (Some(KEYS as u64 + 1), Some(1), Some(1));
+
+        // A limit can also be lowered below the number of keys, which must stay writable.
+        let keys = Some(KEYS as u64 + 1 - self.draw(2));
+        let (leases, watchers) = (Some(1), Some(1));
         let limits = Some(own::KeyspaceLimits { keys, leases, watchers, ..Default::default() });
         self.change_everywhere(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
         let key = self.retry_in_keyspace("adds a key", "more", |channel, key| {

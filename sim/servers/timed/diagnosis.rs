@@ -105,7 +105,7 @@ fn is_understood(judge: &Judge, lasting: &LastingFault, now_us: u64) -> bool {
     let have_run = lasting.members.iter().all(|it| judge.was_present(*it, lasting.from_us, now_us));
     match lasting.fault {
         Fault::SlowWal => is_alone && have_run && lasting.delay_us < SECOND,
-        Fault::CutLink => is_alone,
+        Fault::CutLink => is_alone && judge.leader_during(GroupId::ROOT, now_us, now_us).is_some(),
         _ => false,
     }
 }

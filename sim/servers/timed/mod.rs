@@ -1,6 +1,6 @@
 //! A timed run of whole servers, as `quorate_dst::timed` describes it.
 //!
-//! `faults` injects the faults. `requests`, `watches`, `leases` and `locks` are the clients.
+//! `faults` injects the faults. `requests`, `watches`, `leases`, `locks` and `tokens` are the clients.
 //! `readiness` and `diagnosis` check what an operator is told meanwhile.
 
 mod diagnosis;
@@ -9,6 +9,7 @@ mod leases;
 mod locks;
 mod readiness;
 mod requests;
+mod tokens;
 mod watches;
 
 use super::retry::Client;
@@ -29,8 +30,8 @@ use tonic::{Code, Status};
 const POLL_US: u64 = 10 * MS;
 
 /// These flags make requests wait or fail by design. A held cluster version resends no writes.
-const LIMITING_FLAGS: [&str; 4] =
-    ["max-concurrent-streams", "auth-token-ttl", "keyspace-lost-after", "hold-cluster-version"];
+const LIMITING_FLAGS: [&str; 3] =
+    ["max-concurrent-streams", "keyspace-lost-after", "hold-cluster-version"];
 
 struct TimedRun {
     world: Arc<World>,
@@ -71,6 +72,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     for host in world.hosts() {
         let mut flags = flags::drawn(&world.plan, host);
         flags.retain(|name, _| !LIMITING_FLAGS.contains(name));
+        flags.insert("auth-token-ttl", tokens::TTL_SECONDS.to_string());
         world.with(host, |machine| machine.flags = flags);
         world.start(host, Role::Operated);
     }
@@ -81,6 +83,9 @@ pub async fn run(world: &Arc<World>) -> Checked {
         tasks::spawn(watches::watch(run.clone(), host));
         tasks::spawn(leases::hold(run.clone(), host));
         tasks::spawn(readiness::probe(run.clone(), host));
+        if run.has_auth {
+            tasks::spawn(tokens::keep_using(run.clone(), host));
+        }
     }
     tasks::spawn(leases::abandon(run.clone()));
     tasks::spawn(locks::pass_on(run.clone()));
@@ -126,7 +131,7 @@ impl TimedRun {
             }
         };
 
-        let has_auth = keyspace.group == GroupId::ROOT && rng.chance(1, 4);
+        let has_auth = keyspace.group == GroupId::ROOT && rng.chance(1, 3);
         if has_auth {
             world.needs_login.store(true, Relaxed);
             client.retry_anywhere("enable auth", operator::enable_auth).await;
@@ -244,7 +249,7 @@ impl TimedRun {
         response
     }
 
-    /// A restarted member may have forgotten the client's token, which then logs in again.
+    /// The clients share a token, which a member may have forgotten. `tokens` checks when that is allowed.
     fn end_of(&self, host: usize, status: &Status) -> RequestEnd {
         let is_about_token = matches!(status.code(), Code::Unauthenticated | Code::InvalidArgument);
         if self.has_auth && is_about_token {

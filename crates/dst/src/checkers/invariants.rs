@@ -103,6 +103,7 @@ rules! {
     "sleepless": "an idle non-root group quiesces on all of its members",
     "overslept": "a quiesced group elects a new leader when its leader is lost, even if it receives no requests",
     "copy-dropped": "a replica is never deleted while its member is in the group's configuration",
+    "copy-not-replaced": "a drained or lost member keeps its replica until another member takes it",
     "drained-chosen": "no replica moves to a drained member, except a keyspace's only replica from a member that is being removed",
     "destroyed-early": "a deleted keyspace is destroyed only after its grace period, even if the leader changes",
     "misplaced": "in a fault-free phase, each keyspace ends up with replicas on exactly the members that placement requires",

@@ -140,7 +140,10 @@ impl Judge {
                 continue;
             }
 
-            if self.may_be_lost(request, &paths, leader) {
+            // No group is served until the root group has caught up, which may have another leader.
+            let may_await_root =
+                request.group != GroupId::ROOT && self.may_be_catching_up(request.member, until_us);
+            if may_await_root || self.may_be_lost(request, &paths, leader) {
                 continue;
             }
 

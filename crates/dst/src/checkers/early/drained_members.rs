@@ -1,4 +1,4 @@
-//! Checks that no replica is moved to a drained member.
+//! Checks that no replica is moved to a drained member, and that none leaves one without a replacement.
 //!
 //! The planner works on an applied state that may be old, so a move may legally follow a drain in
 //! the log. But a move takes effect only if the group's move counter is unchanged. The planner's
@@ -54,6 +54,8 @@ impl DrainedMembers {
         if now.moves != expected_moves {
             return Ok(());
         }
+        before.map_or(Ok(()), |before| check_replaced(group, before, now))?;
+
         let mut holders = now.holders.clone();
         holders.extend(before.into_iter().flat_map(|before| &before.holders));
         self.previous_moves.insert(group, PreviousMove { after: before_index, holders });
@@ -73,7 +75,28 @@ impl DrainedMembers {
     }
 }
 
+/// A drained or lost member may come back, so its replica is better than none.
+fn check_replaced(group: GroupId, before: &Placement, now: &Placement) -> Checked {
+    let may_return = matches!(now.reason, Reason::Drained | Reason::Lost);
+    let has_shrunk = now.target.len() < before.target.len().min(now.copies as usize);
+    let mut dropped = before.target.difference(&now.target);
+
+    ensure!(
+        !(may_return && has_shrunk && dropped.any(|member| before.homes.contains(member))),
+        "copy-not-replaced",
+        "group {group} gives up a replica without a replacement: {before:?} becomes {now:?}"
+    );
+    Ok(())
+}
+
 pub(super) fn self_check() {
+    control("copy-not-replaced", |corrupt| {
+        let (homes, target) = (Members::from([NodeId(1), NodeId(2)]), Members::from([NodeId(1)]));
+        let before = Placement { target: homes.clone(), homes, copies: 2, ..Placement::default() };
+        let reason = if corrupt { Reason::Drained } else { Reason::Departs };
+        check_replaced(GroupId(2), &before, &Placement { target, reason, ..before.clone() })
+    });
+
     let moves_to_drained = |drained_at, reason| {
         let on = |member, moves| {
             let target = Members::from([NodeId(member)]);

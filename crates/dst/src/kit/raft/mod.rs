@@ -418,7 +418,7 @@ impl Safety {
 
     /// Called when member `node` is about to discard the damaged entry at index `from`, and all
     /// later entries of its Raft log. Checks that this discards no committed entry that the member
-    /// had synced.
+    /// had synced. The peers drop the log of a destroyed group, and then report every entry as absent.
     pub fn on_discard(&mut self, node: NodeId, group: GroupId, from: LogIndex) -> Checked {
         let Some(log) = self.durable.get_mut(&node).and_then(|logs| logs.get_mut(&group)) else {
             return Ok(());
@@ -428,7 +428,7 @@ impl Safety {
             .filter(|(index, _)| *index >= from)
             .find(|(index, term)| log.holds(*index, *term));
         ensure!(
-            lost.is_none(),
+            lost.is_none() || self.destroyed.contains(&group),
             "durable-log",
             "group {group}: member {node} discards its log from {from} on, with the committed entry {lost:?}"
         );
