@@ -8,45 +8,57 @@ const HELD_REQUESTS: Finding = Finding {
     name: "held-requests",
     rules: &["request-hangs"],
     phrase: "but the member waits for its disk",
-    seed: None,
+    seed: Some("88718390/brief:1/timed:1"),
 };
 
 const HUNG_STORE: Finding = Finding {
     name: "hung-store-stops-writes",
     rules: &["unmasked-fault"],
     phrase: "but the leader's store is hung",
-    seed: None,
+    seed: Some("2/brief:1/timed:1/with.hung-store:1"),
 };
 
 const LOST_LEASE: Finding = Finding {
     name: "lease-expires-during-sync",
     rules: &["renewal-ignored"],
     phrase: "was waiting for the leader's disk",
-    seed: None,
+    seed: Some("959912977/brief:1/timed:1"),
 };
 
 const SLOW_MEMBER: Finding = Finding {
     name: "slow-member",
     rules: &["unmasked-fault", "too-many-elections", "slow-failover"],
     phrase: "a slow member",
-    seed: None,
+    seed: Some("134194311/brief:1/timed:1"),
 };
 
 const WRONGLY_READY: Finding = Finding {
     name: "wrongly-ready",
     rules: &["readyz-wrong"],
     phrase: "while a disk was stalled",
-    seed: None,
+    seed: Some("447398883/brief:1/timed:1"),
 };
 
 const UNDIAGNOSED: Finding = Finding {
     name: "undiagnosed-fault",
     rules: &["diagnosis-missing"],
     phrase: "for which it has no check",
-    seed: None,
+    seed: Some("635034214/brief:1/timed:1"),
 };
 
-pub const OF_MEMBERS: &[Finding] = &[HELD_REQUESTS, HUNG_STORE, LOST_LEASE, SLOW_MEMBER];
+/// A finding's seed belongs to only one of the tiers that can meet it.
+const fn without_seed(finding: Finding) -> Finding {
+    Finding { seed: None, ..finding }
+}
 
-pub const OF_SERVERS: &[Finding] =
-    &[HELD_REQUESTS, HUNG_STORE, LOST_LEASE, SLOW_MEMBER, WRONGLY_READY, UNDIAGNOSED];
+pub const OF_MEMBERS: &[Finding] =
+    &[HELD_REQUESTS, HUNG_STORE, SLOW_MEMBER, without_seed(LOST_LEASE)];
+
+pub const OF_SERVERS: &[Finding] = &[
+    LOST_LEASE,
+    WRONGLY_READY,
+    UNDIAGNOSED,
+    without_seed(HELD_REQUESTS),
+    without_seed(HUNG_STORE),
+    without_seed(SLOW_MEMBER),
+];

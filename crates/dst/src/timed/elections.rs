@@ -26,7 +26,7 @@ impl Judge {
         let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
         let is_serving = |(term, member): &(u64, usize)| {
             let mut absences = self.absences(*member, now_us, now_us);
-            let is_gone = absences.any(|it| it.how != Absence::Stopping && it.until_us == NEVER_US);
+            let is_gone = absences.any(|it| it.how != Absence::Stopping && !it.has_returned);
             !is_gone && latest.is_none_or(|it| it.term <= *term)
         };
         let leader = leader.filter(is_serving);

@@ -39,8 +39,9 @@ pub(super) struct Away {
     pub member: usize,
     pub how: Absence,
     pub from_us: u64,
-    /// When the member must have caught up again.
+    /// When the member must have caught up again. With a hung disk, that can be never.
     pub until_us: u64,
+    pub has_returned: bool,
 }
 
 /// A time in which one member is expected to serve as a group's leader.
@@ -121,7 +122,13 @@ impl Judge {
     }
 
     pub fn on_absence(&mut self, now_us: u64, member: usize, how: Absence) {
-        self.away.push(Away { member, how, from_us: now_us, until_us: NEVER_US });
+        self.away.push(Away {
+            member,
+            how,
+            from_us: now_us,
+            until_us: NEVER_US,
+            has_returned: false,
+        });
         if how == Absence::Stopping {
             return;
         }
@@ -152,7 +159,8 @@ impl Judge {
         let history_us = self.paths(Standard::MembersUsed, now_us, now_us).history_us(member);
         let catch_up_us = catch_up_us + 2 * history_us;
         for away in self.away.iter_mut().filter(|it| it.member == member) {
-            away.until_us = away.until_us.min(now_us + catch_up_us).min(NEVER_US);
+            away.until_us = away.until_us.min(now_us + catch_up_us);
+            away.has_returned = true;
         }
     }
 
