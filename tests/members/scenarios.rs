@@ -122,6 +122,30 @@ fn a_forwarded_renewal_that_clears_a_checkpoint_does_not_wait_for_its_retry() {
 }
 
 #[test]
+fn a_renewal_that_clears_a_checkpoint_keeps_its_deadline() {
+    let (mut cluster, leader) =
+        Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));
+    grant(&mut cluster, leader, 60);
+    cluster.run(3_000);
+
+    // The renewal waits for this put, and then for its own proposal, which is never applied.
+    let timeout_ms = cluster.member(leader).core.config().request_ms();
+    cluster.hold_applies(leader);
+    cluster.put(leader, ROOT, "key", "value");
+    cluster.run(100);
+
+    let began = cluster.now_ms();
+    let renew = |token| KvAction::Lease { group: ROOT, token, lease: LeaseId(5), renew: true };
+    let token = cluster.ask(leader, |token| Action::Extension(renew(token)));
+    cluster.run(timeout_ms / 2);
+    cluster.release_applies(leader);
+    cluster.hold_applies(leader);
+
+    assert_eq!(cluster.wait(token), Err(ApiError::Timeout));
+    assert!(cluster.now_ms() - began < timeout_ms + 500);
+}
+
+#[test]
 fn a_new_leader_counts_no_lease_before_it_has_applied_what_was_decided_before_it() {
     let (mut cluster, leader) =
         Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));

@@ -2,6 +2,7 @@
 
 use super::Proposals;
 use super::request::{RequestKind, Stage};
+use crate::core::action::Token;
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
 use crate::types::limits::QUEUE_CAPACITY_KEPT;
@@ -22,6 +23,8 @@ impl<Q, A> Proposals<Q, A> {
     /// Returns the next request whose deadline has passed. The caller must fail it.
     pub fn next_expired(&mut self, now_ms: u64) -> Option<Expired> {
         while let Some(&(deadline_ms, seq)) = self.deadlines.front() {
+            // A proposal that has replaced a client's query keeps the query's deadline.
+            let seq = self.replaced.get(&Token(seq)).copied().unwrap_or(seq);
             let request = self.table.get(seq);
             if request.is_some() && now_ms < deadline_ms {
                 break;
