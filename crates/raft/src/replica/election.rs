@@ -85,7 +85,15 @@ impl Replica {
         // election, and campaigning again would only restart that election in a higher term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
         if !waits || !common.leader.is_none() || !common.config.pre_vote {
-        } else if ticks == 0 {
+            return;
+        }
+
+        // An immediate campaign would unseat the candidate that has just got this replica's vote.
+        let has_voted = !common.vote().is_none() && common.vote() != common.id();
+        let is_undecided = common.lost_leader.is_none() && common.log.last_term() < common.term();
+        let ticks = if ticks == 0 && has_voted && is_undecided { DEFERRAL_TICKS } else { ticks };
+
+        if ticks == 0 {
             self.campaign_soon(fx);
         } else {
             let soon = common.election_elapsed.saturating_add(ticks);
