@@ -42,15 +42,17 @@ const GROUPS_ONE_IN: u64 = 1_000;
 impl Plan {
     fn draw_large(&self) -> Large {
         use Large::*;
+        if self.is_timed {
+            return Nothing;
+        }
+
         let chosen = variation::value(&self.name, variation::LARGE);
         if let Some(large) = chosen.and_then(|position| Large::ALL.get(position as usize)) {
             return *large;
         }
 
         let mut rng = self.name.stream("plan-large");
-        if self.is_timed {
-            Nothing
-        } else if rng.chance(1, GROUPS_ONE_IN) {
+        if rng.chance(1, GROUPS_ONE_IN) {
             Groups
         } else if rng.chance(1, OBJECTS_ONE_IN) {
             pick(&mut rng, &[Keys, LeasedKeys, Leases, Roles, Backlog, Watchers])

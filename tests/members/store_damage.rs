@@ -8,7 +8,7 @@ use quorate_engine::repair::{RepairAction, RepairEvent, RepairStatus};
 fn started() -> (Cluster, NodeId) {
     let mut cluster = Cluster::settled(3, 1, |_| {});
     // The tests measure intervals that are no multiples of the heartbeat interval.
-    cluster.plan().tick_us = 10_000;
+    cluster.tick_every(10_000);
     cluster.run(1_000);
     let follower = cluster.follower(ROOT);
     (cluster, follower)

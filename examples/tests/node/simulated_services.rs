@@ -4,7 +4,7 @@
 use crate::ledger::{self, Ledger};
 use crate::queue::v2::{Bug, Command, Queue};
 use crate::queue::{Reply, v1};
-use quorate_dst::{Failure, Retry, Simulation, Summary, Workload};
+use quorate_dst::{Failure, Fault, Retry, Simulation, Summary, Workload};
 use quorate_engine::{InMemory, InStore};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,10 +68,11 @@ fn a_correct_queue_passes() {
     );
 }
 
-/// Only a search sends bursts, in which commands arrive together.
+/// Only in a burst do commands arrive together.
 #[test]
 fn a_correct_queue_passes_with_command_batches() {
-    assert_reached(&queue().search(20).run(), &["raft/commands-batched"]);
+    let faults = [Fault::Burst, Fault::Crash, Fault::LostReply];
+    assert_reached(&queue().faults(&faults).search(20).run(), &["raft/commands-batched"]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ const RUNS_ONE_IN: u64 = 100;
 /// Returns whether the run opens them. The suffix `/large:1` says so for any seed.
 pub fn is_drawn(plan: &Plan) -> bool {
     match variation::value(&plan.name, variation::LARGE) {
-        Some(position) => position > 0,
+        Some(position) => position > 0 && !plan.is_timed,
         None => plan.stream("many-sessions").chance(1, RUNS_ONE_IN),
     }
 }

@@ -72,6 +72,13 @@ fn added_fault((name, _): &(String, u64)) -> Option<Fault> {
     fault_named(name.strip_prefix(WITH)?)
 }
 
+/// Only a timed run has lasting faults, so adding one asks for such a run too.
+fn asks_for_timed_run(seed: &Seed) -> bool {
+    let adds_lasting =
+        |it: &(String, u64)| it.1 > 0 && added_fault(it).is_some_and(Fault::is_lasting);
+    value(seed, TIMED).is_some_and(|it| it > 0) || seed.reseeded.iter().any(adds_lasting)
+}
+
 /// Parses a seed. A mistyped suffix is an error, because it would replay another run.
 pub fn parse(text: &str) -> Result<Seed, String> {
     let seed: Seed = text.parse()?;
@@ -118,6 +125,8 @@ impl Plan {
     /// Applies the suffixes of the seed's name, with the faults that the tier `allows`.
     pub fn vary(&mut self, allows: &dyn Fn(&Plan, Fault) -> bool) {
         let seed = self.name.clone();
+        self.is_timed |= asks_for_timed_run(&seed);
+
         if value(&seed, BRIEF).is_some() {
             self.shorten(&mut seed.stream("plan-brief"));
         }
@@ -146,18 +155,18 @@ impl Plan {
                 self.faults.insert(fault, fault != Fault::CrashInWrite);
             }
         }
-        if self.is_timed || value(&seed, TIMED) == Some(1) {
+        if self.is_timed {
             self.make_timed();
         }
     }
 
     /// Returns whether the run draws from so few values that two of them are often equal.
     pub fn is_small(&self) -> bool {
-        value(&self.name, SMALL).is_some()
+        !self.is_timed && value(&self.name, SMALL).is_some()
     }
 
     pub(super) fn has_tiny_limits(&self) -> bool {
-        value(&self.name, SMALL) == Some(2)
+        self.is_small() && value(&self.name, SMALL) == Some(2)
     }
 
     fn shrink_limits(&mut self) {

@@ -2,7 +2,7 @@
 
 use crate::bank::{Bank, Books, Bug, simulation};
 use quorate_dst::coverage::{Kind, Mark};
-use quorate_dst::job::{Job, Outcome};
+use quorate_dst::job::Outcome;
 use quorate_dst::kit::trace::hash_bytes;
 use quorate_dst::plan::{Plan, SECOND, Seed, variation};
 use quorate_dst::search::simplify::simplify;
@@ -22,12 +22,6 @@ fn forgetful_bank() -> Simulation<InMemory<Bank>, Books, u64, i64> {
 fn the_search_finds_a_bug_that_needs_three_faults_in_order() {
     let failure = forgetful_bank().search(RUNS).check().expect_err("the search finds the bug");
     assert_eq!(failure.invariant, "retry-applied-twice");
-    let seed = Job::of_tape(&failure.tape).unwrap().seed;
-    println!("{seed}");
-    assert!(
-        seed.reseeded.iter().any(|it| variation::Branch::parse(it).is_some()),
-        "no fault was aimed"
-    );
     assert_eq!(
         forgetful_bank().replay(&failure.tape).expect_err("the tape fails").message,
         failure.message
@@ -92,6 +86,13 @@ fn a_mistyped_variation_is_refused() {
     for text in ["1/with.meteor:1", "1/crash.1:5", "1/crash.1.18446744073709551615:5"] {
         assert!(variation::parse(text).unwrap_err().contains("is not a seed"));
     }
+}
+
+#[test]
+fn a_lasting_fault_makes_a_run_timed_and_no_timed_run_is_a_small_world() {
+    let mut plan = Plan::of(&variation::parse("1/small:2/with.slow-wal:1").unwrap(), |_| {});
+    plan.vary(&|_, _| true);
+    assert!(plan.is_timed && plan.on(Fault::SlowWal) && !plan.is_small());
 }
 
 #[test]

@@ -8,7 +8,7 @@ use quorate_engine::repair::{RepairAction, RepairMessage, RepairStatus};
 fn started() -> (Cluster, NodeId) {
     let mut cluster = Cluster::settled(3, 1, |_| {});
     // The tests measure intervals that are no multiples of the heartbeat interval.
-    cluster.plan().tick_us = 10_000;
+    cluster.tick_every(10_000);
     cluster.run(1_000);
     let follower = cluster.follower(ROOT);
     (cluster, follower)
@@ -53,7 +53,7 @@ fn a_failed_snapshot_fetch_is_retried_after_two_election_timeouts() {
     let gone =
         NodeMessage::SnapshotGone { group: ROOT, id: fetch.id, meta_index: fetch.meta_index };
     // With a tick in every millisecond, the retry is not rounded up.
-    cluster.plan().tick_us = 1_000;
+    cluster.tick_every(1_000);
     cluster.deliver(source, id, gone);
     cluster.intercepts = is_snapshot_request;
     let failed_ms = cluster.now_ms();

@@ -133,9 +133,17 @@ impl<K: KeyValue> TestCluster<K> {
         self.inner.is_checked = false;
     }
 
-    /// Returns the world's latencies and tick interval.
+    /// Returns the world's latencies.
     pub fn plan(&mut self) -> &mut Plan {
         Rc::make_mut(&mut self.inner.world.plan)
+    }
+
+    /// Changes how often the running members get a tick. Their settings stay the same.
+    pub fn tick_every(&mut self, us: u64) {
+        self.plan().tick_us = us;
+        for live in self.inner.world.slots.iter_mut().filter_map(|slot| slot.live.as_mut()) {
+            live.tick_us = us;
+        }
     }
 
     // Members.
