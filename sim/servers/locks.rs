@@ -214,6 +214,9 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
             let cancelled = impatient.lock(v3lockpb::LockRequest { lease, ..request.clone() });
             race(cancelled, world.sleep_us(client.draw(64 * MS) >> client.draw(6))).await;
 
+            // A call that gets the lock before its cancellation arrives keeps it, as in etcd.
+            world.sleep_us(world.plan.tick_us).await;
+
             let mut waiter = LockClient::new(channel());
             let waiting = tasks::spawn(async move { waiter.lock(request).await });
             world.sleep_us(client.draw(SECOND)).await;

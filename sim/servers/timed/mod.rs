@@ -243,7 +243,7 @@ impl TimedRun {
         let request = Request { group, end, ..self.request(what, host, demands, began_us) };
         self.world
             .recorder
-            .note(|| format!("{host} ends {what} of {began_us} us: {:?}", request.end));
+            .note(|| format!("{host} ends {what} that began at {began_us} us: {:?}", request.end));
         self.readiness.on_request(&request);
         self.judge(&request);
         response

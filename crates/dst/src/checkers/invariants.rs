@@ -113,6 +113,7 @@ rules! {
     "transfer-too-late": "a leader puts off a transfer only for a reason that has occurred, and for no longer than that reason allows",
     "resent-too-early": "a command enters a log only in the term of its stamp, and is resent only once its proposer has applied a later term and seen every entry before",
     "lost-not-resent": "a follower that knows a command to be lost resends it at once, unless it lacks a leader or must hold writes back",
+    "forwarded-in-vain": "a follower keeps a command while it knows that its connection to the leader is broken",
     "stop-drops-request": "a member that is asked to stop first waits for its proposals, if it reaches its peers",
     "answer-without-quorum": "a call that needs a quorum and begins after the quorum was lost is not answered until the quorum is back",
     // Comparisons between replicas.

@@ -128,7 +128,8 @@ impl<'a> Scheduler<'a> {
         let Some(finding) = self.tier.findings.iter().find(|open| open.explains(violation)) else {
             return false;
         };
-        println!("seed {} meets the open finding {}", job.seed, finding.name);
+        let (seed, name) = (&job.seed, finding.name);
+        println!("seed {seed} meets the open finding {name}; QUORATE_SEED={seed} shows how");
         lock(&self.totals).findings.entry(finding.name).or_default().push(job.seed.clone());
         true
     }

@@ -210,6 +210,6 @@ impl LastingFaults {
 
     pub fn describe(&self, now_us: u64) -> String {
         let each = Vec::from_iter(self.begun_by(now_us).map(ToString::to_string));
-        if each.is_empty() { "no lasting fault".to_owned() } else { each.join(", ") }
+        if each.is_empty() { "no lasting fault yet".to_owned() } else { each.join(", ") }
     }
 }

@@ -110,6 +110,7 @@ impl<A: Application> World<A> {
         let live = self.live(m);
         let now_ms = live.member.core.now_ms();
         let began_ms = std::mem::replace(&mut live.monitors.iteration_began_ms, now_ms);
+        live.check_forwarding(m, effects)?;
         live.check_proposals(m, effects)?;
         live.check_transfers(m, effects, began_ms)?;
         let mut has_led = live.monitors.leads_root;

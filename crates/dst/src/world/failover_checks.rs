@@ -46,13 +46,37 @@ impl<M: StateMachine> Live<M> {
                 batch.results.iter().for_each(|entry| proposals.on_end(entry.id.seq));
                 proposals.on_applied(batch.group, batch.term, batch.replaced.is_some());
             }
-            Action::PeerUp { peer } => _ = proposals.connected.insert(*peer),
-            Action::PeerDown { peer } => _ = proposals.connected.remove(peer),
+            Action::PeerUp { peer } => proposals.on_connection(*peer, true),
+            Action::PeerDown { peer } => proposals.on_connection(*peer, false),
             Action::Stop => {
                 _ = proposals.stop_deadline_ms.get_or_insert(now_ms + 2 * config.election_ms())
             }
             _ => {}
         }
+    }
+
+    pub(super) fn check_forwarding(&mut self, m: usize, effects: &[Effect<M>]) -> Checked {
+        let proposals = &mut self.monitors.proposals;
+        let mut changed = &[][..];
+        for effect in effects {
+            match effect {
+                Effect::Roles { roles, .. } => changed = roles,
+                Effect::Send { to, message: NodeMessage::Raft(messages) } => {
+                    // Raft knows a new leader before the core's parts do.
+                    let is_checked = |message: &Message| {
+                        matches!(message.body, MessageBody::Propose { .. })
+                            && changed.iter().all(|soft| soft.group != message.group)
+                    };
+                    if messages.iter().any(is_checked) {
+                        proposals.check_forwarded(m, *to)?;
+                    }
+                }
+                _ => {}
+            }
+        }
+
+        proposals.age_connections();
+        Ok(())
     }
 
     pub(super) fn check_proposals(&mut self, m: usize, effects: &[Effect<M>]) -> Checked {

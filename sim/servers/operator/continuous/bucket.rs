@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate::continuous::{Chunks, MemoryStore, Object, ObjectStore, Sink};
 use quorate_dst::faults::Fault;
 use quorate_engine::io::BoxFutureRef;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -35,6 +35,8 @@ pub struct Bucket {
     pub at_heartbeat: Mutex<Option<(String, Objects)>>,
     /// An object that the next listing omits, as if it were written just afterwards.
     pub unlisted: Mutex<Option<String>>,
+    /// The reads of these objects fail, each once.
+    pub unreadable: Mutex<BTreeSet<String>>,
 }
 
 impl Bucket {
@@ -51,6 +53,7 @@ impl Bucket {
             held_bases: HeldBases::None.into(),
             at_heartbeat: Mutex::default(),
             unlisted: Mutex::default(),
+            unreadable: Mutex::default(),
         }
     }
 
@@ -98,7 +101,12 @@ impl ObjectStore for Bucket {
         }))
     }
     fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
-        Box::pin(self.request(async move { self.objects.get(name, sink).await }))
+        Box::pin(self.request(async move {
+            if lock(&self.unreadable).remove(name) {
+                return Err("internal error".to_string());
+            }
+            self.objects.get(name, sink).await
+        }))
     }
     fn put<'a>(&'a self, name: &'a str, data: Chunks<'a>) -> BoxFutureRef<'a, Result<(), String>> {
         Box::pin(self.request(async move {

@@ -42,6 +42,9 @@ impl Operator {
             self.backup.run_once(bucket.clone(), options.clone()).await?;
             objects = lock(&bucket.half_pruned).take().map_or_else(|| bucket.contents(), |it| it.1);
         }
+        if self.chance(2) {
+            objects = self.expire_with_failing_reads(objects, before, options.clone()).await;
+        }
         let (Trial { listed, .. }, objects) =
             self.continue_copy(objects, options, "with --keep=0".into()).await?;
         let current = listed.last().expect("its newest state was restored");
@@ -64,5 +67,23 @@ impl Operator {
         let bases = objects.keys().filter(|it| it.ends_with(".base.gz") && !is_kept(it)).count();
         let what = format!("base snapshots in {:?}", objects.keys());
         check_at_most(&what, (bases, current.keyspaces.len()), &listed)
+    }
+
+    /// Makes an attempt that cannot read some objects of the earlier histories, and returns what it leaves.
+    async fn expire_with_failing_reads(
+        &mut self,
+        objects: Objects,
+        before: &Trial,
+        options: Options,
+    ) -> Objects {
+        let Some(newest) = before.listed.last() else { return objects };
+        let earlier = objects.keys().filter(|name| !name.starts_with(&newest.name));
+        let unreadable = earlier.filter(|_| self.chance(2)).cloned().collect();
+        let bucket = Arc::new(Bucket::new(&self.backup.client, objects));
+        *lock(&bucket.unreadable) = unreadable;
+
+        // The attempt may fail. The next one is checked, and must find all that has to remain.
+        _ = self.backup.run_once(bucket.clone(), options).await;
+        bucket.contents()
     }
 }

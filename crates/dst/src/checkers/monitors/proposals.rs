@@ -29,6 +29,8 @@ struct Proposal {
 pub struct Proposals {
     pending: BTreeMap<u64, Proposal>,
     pub connected: BTreeSet<NodeId>,
+    /// The peers whose connections have broken, each with whether that was before this iteration.
+    broken: BTreeMap<NodeId, bool>,
     /// When a graceful stop may give up.
     pub stop_deadline_ms: Option<u64>,
 }
@@ -45,6 +47,30 @@ impl Proposals {
 
     pub fn on_end(&mut self, seq: u64) {
         self.pending.remove(&seq);
+    }
+
+    pub fn on_connection(&mut self, peer: NodeId, is_up: bool) {
+        if is_up {
+            self.connected.insert(peer);
+            self.broken.remove(&peer);
+        } else {
+            self.connected.remove(&peer);
+            self.broken.entry(peer).or_insert(false);
+        }
+    }
+
+    /// Checks commands that are forwarded to a leader which the member has known for a while.
+    pub fn check_forwarded(&self, m: usize, leader: NodeId) -> Checked {
+        ensure!(
+            self.broken.get(&leader) != Some(&true),
+            "forwarded-in-vain",
+            "member {m} forwards a command to {leader}, although their connection is broken"
+        );
+        Ok(())
+    }
+
+    pub fn age_connections(&mut self) {
+        self.broken.values_mut().for_each(|is_old| *is_old = true);
     }
 
     /// Checks a request that fails because the leader has changed.
@@ -149,6 +175,14 @@ pub(super) fn self_check() {
     });
     control("lost-not-resent", |corrupt| {
         sent().check_given_up(0, 1, if corrupt { 69 } else { 70 })
+    });
+    control("forwarded-in-vain", |corrupt| {
+        let mut proposals = sent();
+        proposals.on_connection(NodeId(2), false);
+        if corrupt {
+            proposals.age_connections();
+        }
+        proposals.check_forwarded(0, NodeId(2))
     });
     control("stop-drops-request", |corrupt| {
         sent().check_stop(0, if corrupt { 19 } else { 20 }, |_| true)
