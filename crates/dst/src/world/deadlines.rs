@@ -60,11 +60,6 @@ impl<A: Application> World<A> {
             return Ok(());
         };
 
-        // After a pause, one iteration handles all the missed ticks, and answers only at its end.
-        if live.is_iteration_end_due {
-            return Ok(());
-        }
-
         let config = live.member.core.config();
         let waited_ms = (live.ticks - ticks) * config.tick_ms;
         ensure!(

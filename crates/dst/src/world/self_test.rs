@@ -494,7 +494,6 @@ fn service<A: SelfTested>() {
     });
     with_corrupted_world::<A>("request-overdue", |world, corrupt| {
         world.record_admission(0, u64::MAX);
-        world.live(0).is_iteration_end_due = false;
         world.live(0).ticks += if corrupt { 1_000 } else { 100 };
         world.check_not_overdue(u64::MAX)
     });

@@ -41,6 +41,8 @@ impl<A: Application> World<A> {
     fn flood(&mut self, c: usize, m: usize, group: GroupId, mut rng: Prng) {
         let paused_until_us = &mut self.slots[m].paused_until_us;
         *paused_until_us = (self.now_us + FLOOD_US).max(*paused_until_us);
+        self.after(FLOOD_US, Event::Wake { m });
+
         let full = COMMANDS_MAX as u64;
         let sizes = [(2, 4), (2, 4), (2, 8), (2, 8), (2, 32), (32, full), (full, full + 8)];
         let (least, most) = pick(&mut rng, &sizes);
