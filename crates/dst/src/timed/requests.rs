@@ -143,7 +143,7 @@ impl Judge {
             // No group is served until the root group has caught up, which may have another leader.
             let may_await_root =
                 request.group != GroupId::ROOT && self.may_be_catching_up(request.member, until_us);
-            if may_await_root || self.may_be_lost(request, &paths, leader) {
+            if may_await_root || self.may_be_lost(request, &paths) {
                 continue;
             }
 
@@ -164,8 +164,8 @@ impl Judge {
     }
 
     /// Returns whether the request is a write that its member cannot safely resend.
-    fn may_be_lost(&self, request: &Request, paths: &Paths<'_>, leader: usize) -> bool {
-        let Request { group, member, began_us, ended_us, .. } = *request;
+    fn may_be_lost(&self, request: &Request, paths: &Paths<'_>) -> bool {
+        let Request { group, member, began_us, .. } = *request;
         if !request.demands.contains(&Demand::Write) || request.end == RequestEnd::Served {
             return false;
         }
@@ -175,17 +175,9 @@ impl Judge {
             return true;
         }
 
-        // A frozen member's connections can time out, and only another leader gets what they have lost.
-        let was_frozen = |member| {
-            let mut absences = self.absences(member, began_us, ended_us);
-            absences.any(|it| it.how == Absence::Silent)
-        };
-
         // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
         let mut overlapping = self.tenures[&group].iter().filter(|it| began_us < it.until_us);
-        let was_cut_off = overlapping.any(|it| !paths.stays_in_touch(member, it.member));
-
-        was_cut_off || member != leader && (was_frozen(member) || was_frozen(leader))
+        overlapping.any(|it| !paths.stays_in_touch(member, it.member))
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells

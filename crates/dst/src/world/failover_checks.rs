@@ -30,6 +30,13 @@ const AMPLE_BYTES: usize = 4 << 20;
 /// A run waits for a postponed transfer that is due within this many election timeouts.
 const POSTPONED_ELECTIONS: u64 = 5;
 
+/// Returns the sequence numbers of the commands in an entry's data that the process `origin` has proposed.
+fn commands_of(origin: u64, data: &Bytes) -> impl Iterator<Item = u64> {
+    let id_of = |data: Bytes| decode_header(&mut Reader::new(&data)).ok().map(|(_, id)| id);
+    let ids = command_batch::proposals(data).filter_map(id_of);
+    ids.filter(move |id| id.origin == origin).map(|id| id.seq)
+}
+
 impl<M: StateMachine> Live<M> {
     pub(super) fn follow_proposals(&mut self, action: &Action<M>) {
         let (core, proposals) = (&self.member.core, &mut self.monitors.proposals);
@@ -93,7 +100,8 @@ impl<M: StateMachine> Live<M> {
             };
             proposals.check_stop(m, core.now_ms(), can_commit)?;
         }
-        let mut attempts: Vec<(Term, &Bytes)> = Vec::new();
+        let mut attempts: Vec<(Term, Option<NodeId>, &Bytes)> = Vec::new();
+        let mut repetitions = Vec::new();
         for effect in effects {
             match effect {
                 Effect::Answer { token, answer } => {
@@ -103,33 +111,43 @@ impl<M: StateMachine> Live<M> {
                     }
                     proposals.on_end(token.0)
                 }
-                Effect::Send { message: NodeMessage::Raft(messages), .. } => {
+                Effect::Send { to, message: NodeMessage::Raft(messages) } => {
                     for message in messages {
                         if let MessageBody::Propose { data } = &message.body {
-                            attempts.extend(data.iter().map(|data| (message.term, data)));
+                            attempts
+                                .extend(data.iter().map(|data| (message.term, Some(*to), data)));
                         }
                     }
+                }
+                Effect::Send { to, message: NodeMessage::ResentProposal { stamp, data, .. } } => {
+                    repetitions.push((*stamp, *to, data));
                 }
                 Effect::Log(WalJob::Write(batch)) => {
                     for record in &batch.batch.records {
                         if let Record::Append { entries, .. } = record {
                             let commands =
                                 entries.iter().filter(|it| it.kind == EntryKind::Command);
-                            attempts.extend(commands.map(|entry| (entry.term, &entry.data)));
+                            attempts.extend(commands.map(|entry| (entry.term, None, &entry.data)));
                         }
                     }
                 }
                 _ => {}
             }
         }
-        let split = |(term, data)| command_batch::proposals(data).map(move |data| (term, data));
-        for (term, data) in attempts.into_iter().flat_map(split) {
-            if let Ok((_, id)) = decode_header(&mut Reader::new(&data))
-                && id.origin == config.origin
-            {
-                proposals.on_attempt(m, id.seq, term)?;
+
+        for (term, leader, data) in attempts {
+            for seq in commands_of(config.origin, data) {
+                proposals.on_attempt(m, seq, term, leader)?;
             }
         }
+        for (stamp, leader, data) in repetitions {
+            for seq in commands_of(config.origin, data) {
+                proposals.on_repetition(m, seq, stamp, leader)?;
+            }
+        }
+
+        let can_repeat = core.root().version >= ClusterVersion::V5;
+        proposals.check_repeated(m, |leader| can_repeat && members.contains_key(&leader))?;
         proposals.end_iteration(m, |group| {
             let is_published =
                 |id: &NodeId| members.get(id).is_some_and(|it| it.incarnation.is_some());

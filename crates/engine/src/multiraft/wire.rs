@@ -96,6 +96,13 @@ pub enum NodeMessage {
     /// From a leader to the group's other replicas: an operator has asked that `member` lead.
     #[doc(hidden)]
     LeaderChosen { group: GroupId, member: NodeId },
+    /// A forwarded proposal that a broken connection may have lost. It counts only in the term `stamp`,
+    /// and only if it has not arrived before.
+    #[doc(hidden)]
+    ResentProposal { group: GroupId, stamp: Term, data: Bytes },
+    /// The same for a `MembershipRequest`.
+    #[doc(hidden)]
+    ResentChange { id: RequestId, stamp: Term, change: Bytes },
 }
 
 // Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
@@ -118,6 +125,10 @@ wire_table! {
         15 => Candidacy(candidacy: Nested), since ClusterVersion::V4;
         16 => InTerm { term: Varint, message: Boxed<MembershipMessage> }, since ClusterVersion::V4;
         17 => LeaderChosen { group: Varint, member: Varint }, since ClusterVersion::V5;
+        18 => ResentProposal { group: Varint, stamp: Varint, data: ByteString },
+            since ClusterVersion::V5;
+        19 => ResentChange { id: Nested, stamp: Varint, change: ByteString },
+            since ClusterVersion::V5;
         verbatim Extension, since ClusterVersion::V1;
     }
 }

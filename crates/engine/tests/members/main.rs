@@ -17,6 +17,7 @@ mod placement;
 mod quiescence;
 mod races;
 mod reconfiguration;
+mod resets;
 mod restores;
 mod scenarios;
 mod scrub;

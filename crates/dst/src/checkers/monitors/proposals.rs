@@ -23,6 +23,10 @@ struct Proposal {
     deadline_ms: u64,
     stamp: Term,
     attempt: Attempt,
+    /// The member to which the latest attempt was forwarded.
+    leader: Option<NodeId>,
+    /// Whether that member has reconnected in this iteration, and has not got the attempt again.
+    awaits_repetition: bool,
 }
 
 #[derive(Default)]
@@ -41,8 +45,10 @@ impl Proposals {
     }
 
     pub fn on_request(&mut self, seq: u64, group: GroupId, deadline_ms: u64) {
-        self.pending
-            .insert(seq, Proposal { group, deadline_ms, stamp: Term::ZERO, attempt: Attempt::Due });
+        let (stamp, attempt) = (Term::ZERO, Attempt::Due);
+        let proposal =
+            Proposal { group, deadline_ms, stamp, attempt, leader: None, awaits_repetition: false };
+        self.pending.insert(seq, proposal);
     }
 
     pub fn on_end(&mut self, seq: u64) {
@@ -51,8 +57,11 @@ impl Proposals {
 
     pub fn on_connection(&mut self, peer: NodeId, is_up: bool) {
         if is_up {
-            self.connected.insert(peer);
+            let is_new = self.connected.insert(peer);
             self.broken.remove(&peer);
+            for proposal in self.pending.values_mut() {
+                proposal.awaits_repetition |= is_new && proposal.leader == Some(peer);
+            }
         } else {
             self.connected.remove(&peer);
             self.broken.entry(peer).or_insert(false);
@@ -80,8 +89,14 @@ impl Proposals {
         Ok(())
     }
 
-    /// Checks a command that is forwarded with this stamp, or written to the log in this term.
-    pub fn on_attempt(&mut self, m: usize, seq: u64, stamp: Term) -> Checked {
+    /// Checks a command that is forwarded to `leader` with this stamp, or written to the log in this term.
+    pub fn on_attempt(
+        &mut self,
+        m: usize,
+        seq: u64,
+        stamp: Term,
+        leader: Option<NodeId>,
+    ) -> Checked {
         let Some(proposal) = self.pending.get_mut(&seq) else { return Ok(()) };
         ensure!(
             stamp > Term::ZERO,
@@ -95,6 +110,32 @@ impl Proposals {
                 "call {seq} of member {m} appears in term {stamp}, after {proposal:?}"
             );
             (proposal.stamp, proposal.attempt) = (stamp, Attempt::Open);
+            (proposal.leader, proposal.awaits_repetition) = (leader, false);
+        }
+        Ok(())
+    }
+
+    /// Checks a command that is resent to `leader` after a reconnection.
+    pub fn on_repetition(&mut self, m: usize, seq: u64, stamp: Term, leader: NodeId) -> Checked {
+        let Some(proposal) = self.pending.get_mut(&seq) else { return Ok(()) };
+        ensure!(
+            (proposal.stamp, proposal.leader) == (stamp, Some(leader)),
+            "resent-too-early",
+            "member {m} repeats call {seq} to {leader} in term {stamp}, after {proposal:?}"
+        );
+        proposal.awaits_repetition = false;
+        Ok(())
+    }
+
+    /// Checks that the iteration has repeated its open attempts to each peer that `understands` that.
+    pub fn check_repeated(&mut self, m: usize, understands: impl Fn(NodeId) -> bool) -> Checked {
+        for (seq, it) in &mut self.pending {
+            let is_due = std::mem::take(&mut it.awaits_repetition) && it.attempt == Attempt::Open;
+            ensure!(
+                !is_due || !it.leader.is_some_and(&understands),
+                "lost-not-resent",
+                "member {m} does not repeat call {seq} after a reconnection: {it:?}"
+            );
         }
         Ok(())
     }
@@ -154,7 +195,7 @@ pub(super) fn self_check() {
         let (connected, stop_deadline_ms) = ([NodeId(2)].into(), Some(20));
         let mut proposals = Proposals { connected, stop_deadline_ms, ..Default::default() };
         proposals.on_request(1, GroupId::ROOT, 70);
-        proposals.on_attempt(0, 1, Term(3)).expect("a first attempt");
+        proposals.on_attempt(0, 1, Term(3), Some(NodeId(2))).expect("a first attempt");
         proposals
     };
     for (term, is_snapshot) in [(3, false), (4, true)] {
@@ -165,7 +206,7 @@ pub(super) fn self_check() {
                 Term(if corrupt { term } else { 4 }),
                 corrupt && is_snapshot,
             );
-            proposals.on_attempt(0, 1, Term(4))
+            proposals.on_attempt(0, 1, Term(4), None)
         });
     }
     control("lost-not-resent", |corrupt| {
@@ -175,6 +216,18 @@ pub(super) fn self_check() {
     });
     control("lost-not-resent", |corrupt| {
         sent().check_given_up(0, 1, if corrupt { 69 } else { 70 })
+    });
+    control("resent-too-early", |corrupt| {
+        sent().on_repetition(0, 1, Term(if corrupt { 4 } else { 3 }), NodeId(2))
+    });
+    control("lost-not-resent", |corrupt| {
+        let mut proposals = sent();
+        proposals.on_connection(NodeId(2), false);
+        proposals.on_connection(NodeId(2), true);
+        if !corrupt {
+            proposals.on_repetition(0, 1, Term(3), NodeId(2))?;
+        }
+        proposals.check_repeated(0, |_| true)
     });
     control("forwarded-in-vain", |corrupt| {
         let mut proposals = sent();

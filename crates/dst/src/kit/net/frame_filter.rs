@@ -75,7 +75,9 @@ fn group_of(message: &NodeMessage, extension_group: ExtensionGroup) -> Option<Gr
     match message {
         NodeMessage::SnapshotFetch(fetch) => Some(fetch.group),
         NodeMessage::SnapshotChunk(chunk) => Some(chunk.group),
-        NodeMessage::SnapshotGone { group, .. } => Some(*group),
+        NodeMessage::SnapshotGone { group, .. } | NodeMessage::ResentProposal { group, .. } => {
+            Some(*group)
+        }
         NodeMessage::Extension(bytes) => extension_group(bytes),
         _ => None,
     }
@@ -87,6 +89,7 @@ fn class_of(message: &NodeMessage) -> Option<Class> {
         | NodeMessage::SnapshotChunk(_)
         | NodeMessage::SnapshotGone { .. } => Some(Class::Snapshots),
         NodeMessage::NodeHeartbeat(_) => Some(Class::Heartbeats),
+        NodeMessage::ResentProposal { .. } => Some(Class::Proposals),
         _ => None,
     }
 }

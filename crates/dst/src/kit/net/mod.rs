@@ -500,14 +500,16 @@ impl<F: LinkFault> Net<F> {
 }
 
 /// Returns whether the simulator may duplicate the message. A duplicate of a proposal or membership
-/// request would be a second command, and production never sends one twice, so these are excluded.
-/// All other messages must be idempotent.
+/// request would be a second command, so these are excluded. So are the resent ones, which a member
+/// recognizes only for a peer's latest processes. All other messages must be idempotent.
 fn is_repeatable(message: &NodeMessage) -> bool {
     match message {
         NodeMessage::Raft(messages) => {
             !messages.iter().any(|m| matches!(m.body, MessageBody::Propose { .. }))
         }
-        NodeMessage::MembershipRequest { .. } => false,
+        NodeMessage::MembershipRequest { .. }
+        | NodeMessage::ResentProposal { .. }
+        | NodeMessage::ResentChange { .. } => false,
         NodeMessage::InTerm { message, .. } => is_repeatable(message),
         _ => true,
     }

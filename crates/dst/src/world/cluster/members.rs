@@ -272,6 +272,12 @@ impl<K: KeyValue> TestCluster<K> {
         self.inner.world.net.cut(from, to, Fault::Partition);
     }
 
+    /// Breaks the connection on which `from` sends to `to`. It notices, and connects again.
+    pub fn reset(&mut self, from: NodeId, to: NodeId) {
+        let (from, to) = (self.index(from), self.index(to));
+        self.inner.world.close_one_side(from, to);
+    }
+
     pub fn heal(&mut self) {
         self.inner.world.net.heal();
     }

@@ -33,7 +33,7 @@ impl<A: Application> World<A> {
 
     /// Closes the stream from member `from` to member `to`, and leaves the stream in the opposite
     /// direction open.
-    pub(super) fn close_one_side(&mut self, from: usize, to: usize) {
+    pub(in crate::world) fn close_one_side(&mut self, from: usize, to: usize) {
         self.report.faults.fired(Fault::OneSideClosed);
         if self.net.reset(from, to, Fault::OneSideClosed) {
             self.notify_peer_down(from, to);

@@ -7,6 +7,7 @@ use crate::codec::{Reader, command_batch};
 use crate::core::Core;
 use crate::core::effect::Effect;
 use crate::core::events::Event;
+use crate::core::proposals::Sending;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::version::ClusterVersion;
@@ -41,9 +42,14 @@ impl<M: StateMachine> Core<M> {
                 for message in messages {
                     // The last messages of a lost leader must not make it the leader again.
                     if !(is_lost && asserts_leadership(&message)) {
-                        self.on_raft_message(from, message);
+                        self.on_raft_message(from, message, Sending::First);
                     }
                 }
+            }
+            NodeMessage::ResentProposal { group, stamp, data } => {
+                let body = MessageBody::Propose { data: vec![data] };
+                let message = Message { group, from, to: self.facts.node(), term: stamp, body };
+                self.on_raft_message(from, message, Sending::Repeated);
             }
             NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
 
@@ -78,7 +84,11 @@ impl<M: StateMachine> Core<M> {
                 self.upgrade.prepare(&self.facts, version, is_automatic, &mut self.decisions);
             }
             NodeMessage::InTerm { term, message } => {
-                self.on_membership_message(from, term, *message)
+                self.on_stamped_membership(from, (term, Sending::First), *message);
+            }
+            NodeMessage::ResentChange { id, stamp, change } => {
+                let request = NodeMessage::MembershipRequest { id, change };
+                self.on_stamped_membership(from, (stamp, Sending::Repeated), request);
             }
             NodeMessage::MembershipRequest { .. } | NodeMessage::MembershipRefused { .. } => {
                 self.on_membership_message(from, Term::ZERO, message);
@@ -97,13 +107,14 @@ impl<M: StateMachine> Core<M> {
     }
 
     #[inline]
-    fn on_raft_message(&mut self, from: NodeId, mut message: Message) {
+    fn on_raft_message(&mut self, from: NodeId, mut message: Message, sending: Sending) {
         if message.from != from {
             self.counters.frames_refused += 1;
             return;
         }
 
         let is_admitted = self.moves.is_for_current_replica(&self.facts, &message)
+            && self.drop_duplicates(&mut message, sending)
             && self.admits_forwarded(&mut message)
             && self.disk_admits(&mut message);
         if !is_admitted {
@@ -149,6 +160,15 @@ impl<M: StateMachine> Core<M> {
 
     fn leads_in(&self, group: GroupId, term: Term) -> bool {
         self.replica(group).is_some_and(|it| it.leads_from().is_some() && it.term() == term)
+    }
+
+    /// Drops the proposals in `message` that may have arrived before. Returns false if none is left.
+    fn drop_duplicates(&mut self, message: &mut Message, sending: Sending) -> bool {
+        let MessageBody::Propose { data } = &mut message.body else { return true };
+        let attempt = (message.term, sending);
+
+        data.retain(|data| self.proposals.admit_data(&self.facts, message.from, attempt, data));
+        !data.is_empty()
     }
 
     /// Drops the proposals in `message` that cannot be decoded or that need a newer cluster version,
@@ -211,6 +231,20 @@ impl<M: StateMachine> Core<M> {
         false
     }
 
+    fn on_stamped_membership(
+        &mut self,
+        from: NodeId,
+        attempt @ (stamp, _): (Term, Sending),
+        message: NodeMessage,
+    ) {
+        if let NodeMessage::MembershipRequest { id, .. } = message
+            && !self.proposals.admit_request(&self.facts, from, attempt, id)
+        {
+            return;
+        }
+        self.on_membership_message(from, stamp, message);
+    }
+
     fn on_membership_message(&mut self, from: NodeId, stamp: Term, message: NodeMessage) {
         match message {
             NodeMessage::MembershipRequest { id, change } => {
@@ -251,6 +285,7 @@ impl<M: StateMachine> Core<M> {
         let own = self.candidacy();
         let candidacies = &mut self.leadership.candidacies;
         self.positions.send(peer, &mut self.decisions);
+        self.proposals.on_connected(peer);
         candidacies.on_connected(&self.facts, peer, own, &mut self.decisions);
 
         // With this peer, a group that has no leader may have a quorum again.

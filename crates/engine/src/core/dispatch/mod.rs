@@ -326,6 +326,7 @@ impl<M: StateMachine> Core<M> {
             let Some(output) = self.facts.host.drain() else { break };
             self.on_raft_output(output);
         }
+        self.resend_to_reconnected();
         self.finish_stop();
         self.write_batch();
 

@@ -350,6 +350,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    pub(super) fn resend_to_reconnected(&mut self) {
+        self.proposals.resend_to_reconnected(&self.facts, &mut self.decisions);
+        self.carry_out();
+    }
+
     pub(super) fn time_out_requests(&mut self) {
         while let Some(expired) = self.proposals.next_expired(self.facts.now_ms) {
             let error = timeout_error(&self.facts, self.state(expired.group), expired);

@@ -9,6 +9,7 @@
 //!
 //! `Q` is a query of the state machine's extension, and `A` the answer to one.
 
+mod arrivals;
 mod batches;
 mod forwarded;
 mod queries;
@@ -17,6 +18,7 @@ mod resend;
 mod sending;
 mod timeouts;
 
+pub use arrivals::Sending;
 pub(crate) use batches::BATCH_BYTES_MAX;
 pub use queries::PendingQuery;
 pub use request::RequestKind;
@@ -26,7 +28,8 @@ pub use timeouts::timeout_error;
 use super::action::{INTERNAL_SEQ, Token};
 use super::facts::Facts;
 use crate::types::sequence_map::SequenceMap;
-use crate::types::{GroupId, Term};
+use crate::types::{GroupId, NodeId, Term};
+use arrivals::Arrivals;
 use bytes::Bytes;
 use forwarded::Forwarded;
 use quorate_storage::types::map::Map;
@@ -54,7 +57,10 @@ pub struct Proposals<Q, A> {
     /// Groups in which requests of this member's clients are parked because of back-pressure.
     throttled: BTreeSet<GroupId>,
     forwarded: Forwarded,
+    arrivals: Arrivals,
 
+    /// The peers whose connections have come up in this iteration.
+    reconnected: BTreeSet<NodeId>,
     /// Whether a group has applied an entry of a new term since the last `take_lost`.
     has_new_term: bool,
     /// See `review_publication`.
@@ -82,6 +88,8 @@ impl<Q, A> Proposals<Q, A> {
             outgoing: Vec::new(),
             throttled: BTreeSet::new(),
             forwarded: Forwarded::default(),
+            arrivals: Arrivals::default(),
+            reconnected: BTreeSet::new(),
             has_new_term: false,
             is_published: false,
         }

@@ -4,7 +4,7 @@ use crate::codec::command_batch::Builder;
 use crate::core::action::Token;
 use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use crate::types::sequence_map::SequenceMap;
-use crate::types::{GroupId, Term};
+use crate::types::{GroupId, NodeId, Term};
 use bytes::Bytes;
 
 /// A request that has not been answered yet.
@@ -49,8 +49,8 @@ pub enum Stage {
     /// It waits to be passed to Raft.
     Parked(Bytes),
     /// Raft has it. It enters the log in the term `stamp` or not at all, so this member will learn
-    /// whether to send it again.
-    Sent { stamp: Term, data: Bytes },
+    /// whether to send it again. `leader` is that term's leader, if this member knew it.
+    Sent { stamp: Term, leader: NodeId, data: Bytes },
     /// The request has no proposal, or will not send it again.
     #[default]
     Waiting,
@@ -82,6 +82,11 @@ impl<Q, A> Request<Q, A> {
             Stage::Sent { stamp, .. } => Some(stamp),
             _ => None,
         }
+    }
+
+    /// Returns whether this is a batch of which some commands have been cancelled or answered.
+    pub fn has_ended_commands(&self) -> bool {
+        self.batch.as_ref().is_some_and(|batch| batch.waiting < batch.tokens.len())
     }
 
     /// Makes sure that a proposal that has been sent is not sent again.

@@ -1,14 +1,20 @@
-//! Proposes again what a change of leader has certainly lost.
+//! Proposes again what a change of leader has certainly lost, or a broken connection may have lost.
 //!
 //! A proposal is stamped with the proposer's term, and enters the log in that term or not at all.
 //! Terms never fall along the log. So once the proposer has applied an entry of a later term without
 //! having seen its proposal, that attempt can never commit. The argument uses no clock and no
 //! connection. It fails only if a snapshot has hidden entries from the proposer, which then lets the
 //! request time out.
+//!
+//! After a reconnection, the same attempt goes to the same leader again, which drops it if it is a
+//! duplicate (`arrivals`).
 
 use super::Proposals;
 use super::request::{Request, RequestKind, Stage};
-use crate::types::{GroupId, Term};
+use crate::core::decision::Decisions;
+use crate::core::facts::Facts;
+use crate::multiraft::wire::NodeMessage;
+use crate::types::{GroupId, NodeId, RequestId, Term};
 use quorate_raft::probes::probe;
 
 impl<Q, A> Proposals<Q, A> {
@@ -51,6 +57,47 @@ impl<Q, A> Proposals<Q, A> {
             true
         });
         restarted.expect("a lost request is pending")
+    }
+
+    pub fn on_connected(&mut self, peer: NodeId) {
+        self.reconnected.insert(peer);
+    }
+
+    /// Repeats the attempts that went to a peer which has just reconnected. Call it only once Raft has
+    /// returned what it drops, because such a proposal gets a new stamp.
+    pub fn resend_to_reconnected(&mut self, facts: &Facts, out: &mut Decisions) {
+        if self.reconnected.is_empty() {
+            return;
+        }
+
+        let peers = std::mem::take(&mut self.reconnected);
+        let is_affected = |request: &Request<Q, A>| match &request.stage {
+            Stage::Sent { leader, .. } => peers.contains(leader),
+            _ => false,
+        };
+        for seq in self.table.select(is_affected) {
+            if let Some((leader, message)) = self.repetition(facts, seq) {
+                probe("raft/proposal-resent-after-reset");
+                out.send_if_supported(facts, leader, message);
+            }
+        }
+    }
+
+    /// Returns the message that repeats the attempt of the request `seq`, and its receiver.
+    fn repetition(&self, facts: &Facts, seq: u64) -> Option<(NodeId, NodeMessage)> {
+        let request = self.table.get(seq)?;
+        let Stage::Sent { stamp, leader, ref data } = request.stage else { return None };
+        let data =
+            if request.has_ended_commands() { self.without_ended(data)? } else { data.clone() };
+
+        let message = match request.kind {
+            RequestKind::Membership => {
+                let id = RequestId { origin: facts.config.origin, seq };
+                NodeMessage::ResentChange { id, stamp, change: data }
+            }
+            _ => NodeMessage::ResentProposal { group: request.group, stamp, data },
+        };
+        Some((leader, message))
     }
 
     /// Returns the requests whose group and stamp are wanted, oldest first.

@@ -18,7 +18,7 @@ use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
 use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use crate::types::version::ClusterVersion;
-use crate::types::{ConfState, Error, GroupId, RequestId, Term};
+use crate::types::{ConfState, Error, GroupId, NodeId, RequestId, Term};
 use bytes::Bytes;
 use quorate_raft::{Dropped, Input, quorum};
 use std::collections::VecDeque;
@@ -130,7 +130,7 @@ impl<Q, A> Proposals<Q, A> {
             return Route::Queued;
         }
 
-        // A proposal for a disconnected leader would be lost, and is not resent unless the leader changes.
+        // A proposal for a disconnected leader would be lost, and its outcome unknown.
         let is_disconnected = group.leader() != facts.node() && facts.peers.is_down(group.leader());
         if is_gated || is_disconnected || !group.has_leader() {
             queue.park(seq);
@@ -156,19 +156,23 @@ impl<Q, A> Proposals<Q, A> {
 
         // A command that has ended is never sent again.
         let mut rest = None;
-        if request.batch.as_ref().is_some_and(|batch| batch.waiting < batch.tokens.len()) {
+        if request.has_ended_commands() {
             rest = Some(self.without_ended(parked)?);
         }
 
-        let stamp = match request.kind {
+        const UNSTAMPED: (Term, NodeId) = (Term::ZERO, NodeId::NONE);
+        let (stamp, leader) = match request.kind {
             // An earlier release ignores the stamp.
-            _ if facts.cluster.version < ClusterVersion::V4 => Term::ZERO,
-            _ if self.table.totals().sent_bytes >= facts.config.waiting_bytes_max => Term::ZERO,
+            _ if facts.cluster.version < ClusterVersion::V4 => UNSTAMPED,
+            _ if self.table.totals().sent_bytes >= facts.config.waiting_bytes_max => UNSTAMPED,
             // The core's own decisions are made again by whoever leads next.
-            RequestKind::Proposal if request.token.is_none() => Term::ZERO,
+            RequestKind::Proposal if request.token.is_none() => UNSTAMPED,
             // It goes to the leader that the core knows, not through Raft.
-            RequestKind::Membership => group.soft.term,
-            _ => facts.replica(group.id()).term(),
+            RequestKind::Membership => (group.soft.term, group.leader()),
+            _ => {
+                let replica = facts.replica(group.id());
+                (replica.term(), replica.leader())
+            }
         };
 
         self.table.update(seq, |request| {
@@ -177,7 +181,7 @@ impl<Q, A> Proposals<Q, A> {
             };
             let data = rest.unwrap_or(parked);
             if stamp != Term::ZERO {
-                request.stage = Stage::Sent { stamp, data: data.clone() };
+                request.stage = Stage::Sent { stamp, leader, data: data.clone() };
             }
             Outgoing { group: group.id(), stamp, data }
         })
