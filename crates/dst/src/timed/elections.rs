@@ -2,6 +2,7 @@
 
 use super::judge::Tenure;
 use super::paths::{Paths, Standard};
+use super::requests::FORMING_ELECTIONS;
 use super::{Absence, Demand, Judge, NEVER_US, Unmasked, millis};
 use crate::ensure;
 use crate::faults::Fault;
@@ -55,6 +56,13 @@ impl Judge {
     pub fn on_transfer(&mut self, now_us: u64, group: GroupId, to: usize) {
         let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
         let Some(tenure) = latest.filter(|it| it.until_us == NEVER_US) else { return };
+
+        // A new cluster's members become eligible one by one, so a second transfer may find a better one.
+        let is_forming = now_us < FORMING_ELECTIONS * self.timing.election_us;
+        let has_led = self.tenures[&group].iter().any(|it| it.member == to);
+        if is_forming && !has_led && self.elections(group) > 1 {
+            *self.late_arrivals.entry(group).or_default() += 1;
+        }
 
         // The successor catches up, is told to campaign, and wins.
         let paths = self.paths(Standard::MembersUsed, now_us, now_us);
@@ -120,13 +128,13 @@ impl Judge {
         let is_sound = everyone.present.iter().all(|it| everyone.is_steady(*it));
 
         let (elections, lasting) = (self.elections(group), self.faults.describe(now_us));
+        let explained = 2 * troubles + self.late_arrivals.get(&group).unwrap_or(&0);
         let check = |cause: &str| {
             ensure!(
-                elections <= 2 * troubles,
+                elections <= explained,
                 "too-many-elections",
-                "group {group} has elected {elections} leaders, of which its faults explain {}, \
-                 {cause}; the run has {lasting}",
-                2 * troubles
+                "group {group} has elected {elections} leaders, of which its faults explain \
+                 {explained}, {cause}; the run has {lasting}"
             );
             Ok(())
         };

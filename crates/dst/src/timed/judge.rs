@@ -60,6 +60,8 @@ pub struct Judge {
     pub(super) tenures: BTreeMap<GroupId, Vec<Tenure>>,
     /// The crashes, stops and requested transfers so far, apart from those of a crash loop.
     pub(super) single_events: u64,
+    /// For each group, the transfers to a better member that connected later than the others did.
+    pub(super) late_arrivals: BTreeMap<GroupId, u64>,
     /// The first violation of each kind that only an unmasked fault explains.
     deferred: BTreeMap<Unmasked, Violation>,
 }
@@ -72,6 +74,7 @@ impl Judge {
             away: Vec::new(),
             tenures: BTreeMap::new(),
             single_events: 0,
+            late_arrivals: BTreeMap::new(),
             deferred: BTreeMap::new(),
         }
     }

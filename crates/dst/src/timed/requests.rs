@@ -12,7 +12,7 @@ use quorate_engine::types::GroupId;
 
 /// A new cluster accepts writes only once its root group has a leader and has registered the members. That
 /// takes at most this many election timeouts, and no fault begins earlier.
-const FORMING_ELECTIONS: u64 = 3;
+pub(super) const FORMING_ELECTIONS: u64 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestEnd {

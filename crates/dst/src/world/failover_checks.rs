@@ -63,15 +63,17 @@ impl<M: StateMachine> Live<M> {
     }
 
     pub(super) fn check_forwarding(&mut self, m: usize, effects: &[Effect<M>]) -> Checked {
+        let origin = self.member.core.config().origin;
         let proposals = &mut self.monitors.proposals;
         let mut changed = &[][..];
         for effect in effects {
             match effect {
                 Effect::Roles { roles, .. } => changed = roles,
                 Effect::Send { to, message: NodeMessage::Raft(messages) } => {
-                    // Raft knows a new leader before the core's parts do.
+                    // Raft knows a new leader before the core's parts do, and relays others' commands itself.
                     let is_checked = |message: &Message| {
-                        matches!(message.body, MessageBody::Propose { .. })
+                        let MessageBody::Propose { data } = &message.body else { return false };
+                        data.iter().any(|data| commands_of(origin, data).next().is_some())
                             && changed.iter().all(|soft| soft.group != message.group)
                     };
                     if messages.iter().any(is_checked) {
