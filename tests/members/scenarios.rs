@@ -122,6 +122,33 @@ fn a_forwarded_renewal_that_clears_a_checkpoint_does_not_wait_for_its_retry() {
 }
 
 #[test]
+fn a_renewal_that_outlasts_two_leader_changes_does_not_wait_for_its_retry() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let follower = cluster.follower(ROOT);
+    grant(&mut cluster, leader, 60);
+
+    // The renewal's read index is confirmed, but waits for the leader to apply a write.
+    cluster.hold_applies(leader);
+    cluster.write(follower, ROOT, "k", "v").unwrap();
+    let renew = |token| KvAction::Lease { group: ROOT, token, lease: LeaseId(5), renew: true };
+    let token = cluster.ask(leader, |token| Action::Extension(renew(token)));
+    cluster.run(20);
+
+    // The interim leader cannot answer either.
+    cluster.hold_applies(follower);
+    for (from, to) in [(leader, follower), (follower, leader)] {
+        cluster.call(from, |token| Action::Transfer { group: ROOT, token, to }).unwrap();
+        cluster.run(20);
+    }
+    assert_eq!(cluster.leader(ROOT), Some(leader));
+
+    let began = cluster.now_ms();
+    cluster.release_applies(leader);
+    assert_eq!(cluster.wait(token), Ok(Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 60 })));
+    assert!(cluster.now_ms() - began < 50);
+}
+
+#[test]
 fn a_renewal_that_clears_a_checkpoint_keeps_its_deadline() {
     let (mut cluster, leader) =
         Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));

@@ -31,8 +31,9 @@ pub(super) struct GroupLeases {
     /// Whether the keyspace follows another cluster. No timer runs then, so each lease has its full
     /// TTL when the keyspace takes over.
     pub has_source: bool,
-    /// The keepalives that wait for a read index: when each arrived, and its leases.
-    renewing: BTreeMap<LeaseAsker, (u64, Arc<[LeaseId]>)>,
+    /// The keepalives that wait for a read index: when each arrived, and its leases. A read index of an
+    /// earlier term is useless, so a repetition in a new term has its own entry.
+    renewing: BTreeMap<(LeaseAsker, Term), (u64, Arc<[LeaseId]>)>,
     /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
     waited_ms: u64,
     /// The requests that wait for a lease's revocation, or for the clearing of its checkpoint.
@@ -65,7 +66,7 @@ impl GroupLeases {
 
     /// Ends the wait of a keepalive, and returns its leases.
     fn end_wait(&mut self, reader: LeaseReader, now_ms: u64) -> Arc<[LeaseId]> {
-        let waiting = self.renewing.remove(&reader.asker);
+        let waiting = self.renewing.remove(&(reader.asker, reader.term));
         let (since_ms, ids) = waiting.unwrap_or_else(|| (now_ms, [reader.lease].into()));
         self.waited_ms = self.waited_ms.max(now_ms - since_ms);
         ids
@@ -209,12 +210,12 @@ fn confirm(
     let reader = LeaseReader { asker, lease: ids[0], renew, term };
     if renew {
         let state = leases(core, group);
-        if state.renewing.contains_key(&asker) {
+        if state.renewing.contains_key(&(asker, term)) {
             // A peer has repeated a request that is still waiting.
             return;
         }
         state.extend(&ids, now);
-        state.renewing.insert(asker, (now, ids));
+        state.renewing.insert((asker, term), (now, ids));
     }
     core.read_index(group, reader, start_ms);
 }
