@@ -38,7 +38,7 @@ pub struct SavedFile {
     pub window: Window,
     /// The path and content of each file. The first file is the one passed to the restore.
     pub contents: Vec<(PathBuf, Vec<u8>)>,
-    /// For a snapshot, the keyspaces whose replicas were all out of reach.
+    /// For a snapshot, the keyspaces that were out of reach.
     pub may_lack: Vec<String>,
 }
 
@@ -78,8 +78,7 @@ impl Operator {
             return Ok(());
         }
         // Let all replicas catch up before the member goes down. A keyspace may then lose its
-        // quorum, in which case the snapshot copies the keyspace from one of the remaining
-        // replicas.
+        // quorum, in which case the member that saves the snapshot copies its own replica.
         self.world.sleep_us(REPLICA_LAG_US_MAX).await;
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();

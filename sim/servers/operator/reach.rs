@@ -1,5 +1,5 @@
-//! Tracks which keyspaces a snapshot may lack, because faults may have kept all of their replicas
-//! from the member that saved it.
+//! Tracks which keyspaces a snapshot may lack. As `docs/recovery/from-a-backup.md` says, the member that
+//! saves it needs either a replica of its own, or the quorums of that keyspace and the default one.
 
 use crate::isolation::lock;
 use crate::servers::world::World;
@@ -64,12 +64,19 @@ impl Disturbed {
         let is_reachable = |id: &NodeId| {
             !disturbed.contains(&server) && host_of(*id).is_some_and(|it| !disturbed.contains(&it))
         };
+        let is_local = |id: &NodeId| host_of(*id) == Some(server) && is_reachable(id);
+
+        let members = world.hosts().count();
+        let has_root_quorum = members.saturating_sub(disturbed.len()) > members / 2;
+        let can_be_saved = |homes: &Vec<NodeId>| {
+            let has_quorum = homes.iter().filter(|id| is_reachable(id)).count() > homes.len() / 2;
+            homes.iter().any(is_local) || (has_quorum && has_root_quorum)
+        };
 
         // A keyspace that was created or deleted meanwhile has no homes in some of these views.
         let views = [earlier, homes(world)].concat();
-        let is_hidden = |name: &&String| {
-            views.iter().any(|view| !view.get(*name).into_iter().flatten().any(is_reachable))
-        };
+        let is_hidden =
+            |name: &&String| views.iter().any(|view| !view.get(*name).is_some_and(can_be_saved));
         let names: BTreeSet<&String> = views.iter().flat_map(BTreeMap::keys).collect();
         names.into_iter().filter(is_hidden).cloned().collect()
     }

@@ -44,6 +44,9 @@ async fn survey(run: Arc<TimedRun>, host: usize) -> EndpointReport {
     let status = match client.attempt(maintenance.status(pb::StatusRequest {})).await {
         Ok(status) => status.into_inner(),
         Err(why) => {
+            // Unlike `ctl`, the channel makes its call although the login before it has failed.
+            let is_login_lost = run.is_about_token(&why);
+            let why = if is_login_lost { Status::deadline_exceeded("no answer") } else { why };
             return EndpointReport { metrics, ..EndpointReport::failed(&endpoint, why.message()) };
         }
     };

@@ -249,10 +249,13 @@ impl TimedRun {
         response
     }
 
+    fn is_about_token(&self, status: &Status) -> bool {
+        self.has_auth && matches!(status.code(), Code::Unauthenticated | Code::InvalidArgument)
+    }
+
     /// The clients share a token, which a member may have forgotten. `tokens` checks when that is allowed.
     fn end_of(&self, host: usize, status: &Status) -> RequestEnd {
-        let is_about_token = matches!(status.code(), Code::Unauthenticated | Code::InvalidArgument);
-        if self.has_auth && is_about_token {
+        if self.is_about_token(status) {
             self.channel(host).forget_token();
             return RequestEnd::Served;
         }

@@ -125,7 +125,7 @@ impl Judge {
 
         let paths = self.paths(Standard::MembersUsed, now_us, now_us);
         let everyone = Paths { present: (0..self.timing.members).collect(), ..paths };
-        let is_sound = everyone.present.iter().all(|it| everyone.is_steady(*it));
+        let is_sound = everyone.present.iter().all(|it| everyone.can_take_over(*it));
 
         let (elections, lasting) = (self.elections(group), self.faults.describe(now_us));
         let explained = 2 * troubles + self.late_arrivals.get(&group).unwrap_or(&0);

@@ -222,6 +222,13 @@ impl Paths<'_> {
         self.present.contains(&leader) && silence_us < self.timing.election_us
     }
 
+    /// Returns whether no timeout can depose `leader`, even while it records that it has been elected.
+    pub fn can_take_over(&self, leader: usize) -> bool {
+        let silence_us =
+            self.timing.tick_us + self.round_us(leader, false) + self.history_us(leader);
+        self.present.contains(&leader) && silence_us < self.timing.election_us
+    }
+
     /// Returns whether a fault that is worth avoiding affects `member`, and spares another.
     pub fn is_impaired(&self, member: usize) -> bool {
         self.faults.iter().any(|it| {

@@ -111,7 +111,9 @@ impl Judge {
             tenures.iter().any(|tenure| {
                 let write_us = paths.demand_us(Demand::Write, member, tenure.member);
                 let current_us = returned_us.max(tenure.from_us + 3 * write_us);
-                paths.is_steady(tenure.member) && current_us <= now_us.min(tenure.until_us)
+                let is_led =
+                    paths.is_steady(tenure.member) && paths.stays_in_touch(member, tenure.member);
+                is_led && current_us <= now_us.min(tenure.until_us)
             })
         };
         !self.tenures.values().all(has_confirmed)

@@ -70,8 +70,7 @@ impl<A: Application> World<A> {
         slot.clock_stopped_at_us = None;
         let core_waits =
             slot.held_by(self.now_us, true).is_some() || slot.core_waits_until_us > self.now_us;
-        // Release the deferred events now, so that new events do not overtake them. Those that need
-        // the core keep waiting while it is stalled.
+        // Those that need the core keep waiting while it is stalled.
         let parked = std::mem::take(&mut slot.parked);
         let (waits, mut goes): (Vec<_>, Vec<_>) =
             parked.into_iter().partition(|event| core_waits && event.needs_core());
@@ -80,7 +79,7 @@ impl<A: Application> World<A> {
         // The core takes all its input before it ends an iteration.
         goes.sort_by_key(|event| matches!(event, Event::Work { work: Work::Turn, .. }));
         for event in goes {
-            self.at(self.now_us, event);
+            self.before_others(event);
         }
     }
 
@@ -90,12 +89,20 @@ impl<A: Application> World<A> {
         let slot = &mut self.slots[m];
         let fault = slot.held_by(self.now_us, event.needs_core());
         let waits_for_wal = event.needs_core() && slot.core_waits_until_us > self.now_us;
-        if fault.is_none() && !waits_for_wal {
+        let is_held = fault.is_some() || waits_for_wal;
+
+        // An input that arrives at the very end of a pause must not overtake the deferred ones.
+        let is_input = event.needs_core() && !matches!(event, Event::Work { .. });
+        let would_overtake = is_input && !slot.parked.is_empty();
+        if !is_held && !would_overtake {
             return Some(event);
         }
 
         fault.inspect(|why| self.report.faults.mattered(*why));
         slot.parked.push(event);
+        if !is_held {
+            self.after(0, Event::Wake { m });
+        }
         None
     }
 }

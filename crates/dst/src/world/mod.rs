@@ -215,12 +215,19 @@ impl<A: Application> World<A> {
     }
 
     pub fn at(&mut self, at_us: u64, event: Event<A>) {
+        self.enqueue(at_us, event.rank(), event);
+    }
+    /// Schedules `event` ahead of the other events of this instant.
+    fn before_others(&mut self, event: Event<A>) {
+        self.enqueue(self.now_us, 0, event);
+    }
+    fn enqueue(&mut self, at_us: u64, rank: u8, event: Event<A>) {
         if let Event::Work { m, work, .. } = &event
             && *work != Work::Turn
         {
             self.report.trace.work_begins(self.now_us, *m, work.name());
         }
-        self.queue.push(at_us.max(self.now_us), event.rank(), event);
+        self.queue.push(at_us.max(self.now_us), rank, event);
     }
     pub fn after(&mut self, delay_us: u64, event: Event<A>) {
         self.at(self.now_us + delay_us, event);
