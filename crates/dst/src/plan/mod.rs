@@ -39,6 +39,8 @@ pub const GROUPS_MAX: u64 = 64;
 /// The number of initial groups in a run with `Fault::ManyGroups`.
 pub const MANY_GROUPS: u64 = 1_000;
 const CLIENTS_MAX: u64 = 64;
+/// The longest heartbeat interval, which the server allows too.
+pub(crate) const TICK_US_MAX: u64 = 5 * SECOND;
 
 crate::plan! {
 #[derive(Clone, Debug)]
@@ -197,7 +199,7 @@ impl Plan {
             ("members", self.members as u64, 1..=MEMBERS_MAX as u64),
             ("groups", self.groups, 1..=MANY_GROUPS),
             ("clients", self.clients as u64, 1..=CLIENTS_MAX),
-            ("tick_us", self.tick_us, MS..=SECOND),
+            ("tick_us", self.tick_us, MS..=TICK_US_MAX),
         ] {
             if !range.contains(&value) {
                 return Err(format!("the plan's {field} must be in {range:?}, not {value}"));

@@ -115,7 +115,13 @@ impl<'a> Scheduler<'a> {
                 // the recording is complete.
                 let tape = job.tape.clone().or_else(|| outcome.tape.clone().map(Arc::new));
                 let again = (self.tier.run)(&Job { tape, ..Job::new(seed.clone()) });
-                outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();
+                let differs = check_same_trace(&outcome, again.trace, again.events).err();
+                outcome.violation = differs.map(|mut violation| {
+                    if let Some(cause) = again.violation {
+                        violation.detail += &format!(", which ended with: {}", cause.detail);
+                    }
+                    violation
+                });
             }
             lock(&self.running).remove(&seed);
             self.source.finish(nth, &seed, &outcome);

@@ -2,7 +2,7 @@
 
 use super::{Device, LastingFault, LastingFaults};
 use crate::faults::Fault;
-use crate::plan::{MS, Plan, SECOND, pick};
+use crate::plan::{MS, Plan, SECOND, TICK_US_MAX, pick};
 
 /// The faults of an ordinary run that cost no time.
 const HARMLESS: [Fault; 2] = [Fault::Settings, Fault::ClockOffset];
@@ -76,7 +76,7 @@ impl Plan {
         }
 
         let tick_us = 5 * round_trip_us / u64::from(self.election_ticks);
-        tick_us.next_multiple_of(MS).clamp(100 * MS, 5 * SECOND)
+        tick_us.next_multiple_of(MS).clamp(100 * MS, TICK_US_MAX)
     }
 
     /// Returns the time after which a member must end a request, as `docs/reference/limits.md` states.

@@ -3,6 +3,7 @@
 use crate::bank::{Bank, Books, Bug, simulation};
 use quorate_dst::coverage::{Kind, Mark};
 use quorate_dst::job::Outcome;
+use quorate_dst::kit::tape::Tape;
 use quorate_dst::kit::trace::hash_bytes;
 use quorate_dst::plan::{Plan, SECOND, Seed, variation};
 use quorate_dst::search::simplify::simplify;
@@ -93,6 +94,20 @@ fn a_lasting_fault_makes_a_run_timed_and_no_timed_run_is_a_small_world() {
     let mut plan = Plan::of(&variation::parse("1/small:2/with.slow-wal:1").unwrap(), |_| {});
     plan.vary(&|_, _| true);
     assert!(plan.is_timed && plan.on(Fault::SlowWal) && !plan.is_small());
+}
+
+#[test]
+fn a_tape_can_hold_the_long_heartbeat_interval_of_a_slow_cluster() {
+    let plan = |seed| {
+        let seed = variation::parse(&format!("{seed}/with.distant-link:1")).unwrap();
+        let mut plan = Plan::of(&seed, |_| {});
+        plan.vary(&|_, _| true);
+        plan
+    };
+    let slowest = (1..500).map(plan).max_by_key(|plan| plan.tick_us).unwrap();
+
+    assert!(slowest.tick_us > SECOND);
+    assert_eq!(slowest.validate(&Tape(Vec::new())), Ok(()));
 }
 
 #[test]
