@@ -98,13 +98,19 @@ impl<A: Application> World<A> {
     /// Checks a configuration change that is about to be applied. A member that lost the commit
     /// index for it could wait forever for a quorum of the old configuration.
     pub(super) fn check_commit_on_disk(
-        &self,
+        &mut self,
         m: usize,
         group: GroupId,
         index: LogIndex,
     ) -> Checked {
-        let Some(logs) = self.durable_logs(m)? else { return Ok(()) };
-        let commit = logs.get(&group).map(|log| log.hard.commit);
+        // A change of membership reaches all groups at once, and one reading covers many of them.
+        if self.live(m).commits_on_disk.get(&group) < Some(&index) {
+            let Some(logs) = self.durable_logs(m)? else { return Ok(()) };
+            let commits = logs.into_iter().map(|(group, log)| (group, log.hard.commit));
+            self.live(m).commits_on_disk = commits.collect();
+        }
+
+        let commit = self.live(m).commits_on_disk.get(&group).copied();
         ensure!(
             commit >= Some(index),
             "not-durable",

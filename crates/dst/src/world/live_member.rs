@@ -143,6 +143,8 @@ pub struct Live<M: StateMachine> {
     pub tick_us: u64,
     pub ticks: u64,
     pub latest_batch: LatestBatch,
+    /// Each group's commit index when the durable part of the WAL was last read.
+    pub commits_on_disk: BTreeMap<GroupId, LogIndex>,
     /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
     /// The index of the latest Raft snapshot that the member offered for each group.
@@ -276,6 +278,7 @@ impl<M: StateMachine> Live<M> {
             tick_us: plan.timeouts_of(setup.node).0,
             ticks: 0,
             latest_batch: LatestBatch::default(),
+            commits_on_disk: BTreeMap::new(),
             terms: BTreeMap::new(),
             pinned: BTreeMap::new(),
             busy: [false; 3],
