@@ -186,8 +186,11 @@ impl Backup {
             advances_us: Mutex::default(),
         });
         let (clock, link) = (Arc::default(), Arc::default());
+
+        // A client's connections end with the process that has opened them, so no two share one.
+        let client = Client::new(world.clone(), &format!("backup-{number}"));
         let backup = continuous::Backup {
-            connector: Arc::new(Link(self.client.clone(), Arc::clone(&link))),
+            connector: Arc::new(Link(client, Arc::clone(&link))),
             clock: Arc::new(JumpingClock(io.clock, Arc::clone(&clock))),
             entropy: io.entropy,
             observer: log.clone(),

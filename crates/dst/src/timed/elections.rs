@@ -120,6 +120,11 @@ impl Judge {
 
                 // The members that count its losses forget them when they restart.
                 troubles += (1 + self.single_events) * (1 + u64::from(doublings));
+
+                // A cluster that has no quorum without the member may need an election after each crash.
+                if self.timing.members <= 2 {
+                    troubles += self.absences(lasting.members[0], 0, now_us).count() as u64;
+                }
             }
         }
 

@@ -149,7 +149,8 @@ impl Judge {
                 continue;
             }
 
-            let start_us = from_us.max(self.settled_at_us(request, tenure));
+            let saved_us = self.history_saved_at_us(request, leader);
+            let start_us = from_us.max(self.settled_at_us(request, tenure)).max(saved_us);
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
                 until_us.min(tenure.until_us) <= start_us + bound_us,
@@ -193,6 +194,21 @@ impl Judge {
 
         // A later absence has taken the quorum, or the member can only read.
         tenure.from_us + self.timing.request_timeout_us
+    }
+
+    /// Returns until when another group's change of leader can make the request's member, or `leader`, wait
+    /// for its store's disk.
+    fn history_saved_at_us(&self, request: &Request, leader: usize) -> u64 {
+        let others = self.tenures.iter().filter(|(group, _)| **group != request.group);
+        let changes = others.flat_map(|(_, tenures)| tenures.iter().map(|it| it.from_us));
+
+        let saved_at_us = |changed_us: u64| {
+            let heard_us = changed_us + self.timing.election_us;
+            let paths = self.paths(Standard::MembersUsed, changed_us, heard_us);
+            let wait_us = paths.history_us(request.member).max(paths.history_us(leader));
+            if wait_us == 0 { 0 } else { heard_us + wait_us }
+        };
+        changes.filter(|at_us| *at_us <= request.ended_us).map(saved_at_us).max().unwrap_or(0)
     }
 
     /// A member that runs must end each request, even if it cannot serve it.
