@@ -31,9 +31,9 @@ pub(super) struct GroupLeases {
     /// Whether the keyspace follows another cluster. No timer runs then, so each lease has its full
     /// TTL when the keyspace takes over.
     pub has_source: bool,
-    /// The keepalives that wait for a read index: when each arrived, and its leases. A read index of an
-    /// earlier term is useless, so a repetition in a new term has its own entry.
-    renewing: BTreeMap<(LeaseAsker, Term), (u64, Arc<[LeaseId]>)>,
+    /// The keepalives that wait for a read index. A read index of an earlier term is useless, so a
+    /// repetition in a new term has its own entry.
+    renewing: BTreeMap<(LeaseAsker, Term), WaitingRenewal>,
     /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
     waited_ms: u64,
     /// The requests that wait for a lease's revocation, or for the clearing of its checkpoint.
@@ -41,6 +41,9 @@ pub(super) struct GroupLeases {
     /// The term of this member's first request since `retry_in_new_term`.
     asked_in: Option<Term>,
 }
+
+/// When a keepalive arrived, and its leases.
+type WaitingRenewal = (u64, Arc<[LeaseId]>);
 
 /// A request that the leader can answer only after it has applied a change of a lease.
 #[derive(Debug)]
