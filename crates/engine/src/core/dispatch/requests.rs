@@ -314,7 +314,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Retries the group's waiting requests if the group has a leader.
-    pub(super) fn retry_parked(&mut self, group: GroupId) {
+    pub(crate) fn retry_parked(&mut self, group: GroupId) {
         let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.state.has_leader())
         else {
             return;

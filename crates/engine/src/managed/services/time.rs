@@ -61,9 +61,25 @@ pub(super) fn answered(core: &mut Core<Managed>, from: NodeId, asked_ms: u64, re
     let round_trip_ms = now_ms.saturating_sub(asked_ms);
     let is_late = round_trip_ms > core.config().election_ms();
     let clock = &mut core.extension.clock;
-    if !is_late || !clock.peers.contains_key(&from) {
-        clock.record(from, reading.shifted(-(now_ms as i64)), round_trip_ms);
-        review(core);
+    if is_late && clock.peers.contains_key(&from) {
+        return;
+    }
+
+    let was_unknown = clock.agreed_offset_ms.is_none();
+    clock.record(from, reading.shifted(-(now_ms as i64)), round_trip_ms);
+    review(core);
+    if was_unknown {
+        release_waiting(core);
+    }
+}
+
+/// Proposes the commands that have waited for the time.
+fn release_waiting(core: &mut Core<Managed>) {
+    let waiting = Vec::from_iter(core.queries().map(|(seq, _)| seq));
+    for seq in waiting {
+        if let Some(group) = core.query_mut(seq).map(|pending| pending.group) {
+            core.retry_parked(group);
+        }
     }
 }
 
