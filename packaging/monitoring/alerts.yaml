@@ -91,6 +91,12 @@ groups:
         annotations:
           summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} is full"
           description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+      - alert: QuorateDiskStalled
+        expr: max by (job, instance, file) (quorate_disk_stalled_seconds) > 5
+        labels: { severity: critical }
+        annotations:
+          summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} has stalled"
+          description: "An operation has not returned for over 5 s. Check the disk, and run 'quorate ctl diagnose'."
       - alert: QuorateStorageDamaged
         expr: max by (job, instance) (quorate_storage_damaged) > 0
         for: 2m

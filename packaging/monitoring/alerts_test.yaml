@@ -20,6 +20,8 @@ tests:
       - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="store"}', values: '0x30' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="wal"}', values: '0x10 1x20' }
+      - { series: 'quorate_disk_stalled_seconds{job="quorate",instance="a",file="wal"}', values: '0x14 2' }
+      - { series: 'quorate_disk_stalled_seconds{job="quorate",instance="b",file="store"}', values: '0x14 6' }
       - { series: 'quorate_storage_damaged{job="quorate",instance="a",kind="page"}', values: '0x10 1x20' }
       - { series: 'quorate_storage_damaged{job="quorate",instance="b",kind="page"}', values: '0x14 1 0x15' }
       - { series: 'quorate_storage_repairs_total{job="quorate",instance="a",kind="page"}', values: '0x30' }
@@ -51,6 +53,13 @@ tests:
             exp_annotations:
               summary: "Member a: the disk that holds its wal is full"
               description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+      - eval_time: 15m
+        alertname: QuorateDiskStalled
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: b, file: store, severity: critical }
+            exp_annotations:
+              summary: "Member b: the disk that holds its store has stalled"
+              description: "An operation has not returned for over 5 s. Check the disk, and run 'quorate ctl diagnose'."
       - eval_time: 15m
         alertname: QuorateStorageDamaged
         exp_alerts:

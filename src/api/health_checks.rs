@@ -7,6 +7,8 @@ use crate::api::errors::row;
 use crate::member::NodeHandle;
 use crate::member::following::SourceState;
 use crate::migration::forward;
+use quorate_engine::io::biased_select;
+use quorate_engine::runtime::DiskFile;
 use quorate_kv::types::command::{AlarmKind, RangeRequest};
 use quorate_kv::types::{ApiError, KeyRange};
 use std::collections::BTreeMap;
@@ -79,11 +81,29 @@ async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
         ..RangeRequest::default()
     };
     if !serializable {
-        node.read_barrier().await?;
+        // The core ends the read at the same time, unless it is waiting for a disk.
+        let deadline = node.now() + node.request_timeout();
+        biased_select! {
+            barrier = node.read_barrier() => barrier?,
+            () = node.sleep_until(deadline) => return Err(ApiError::Timeout),
+        };
         Box::pin(forward::keys_view(node, node.view(), false)).await?;
     }
     node.view().range(&request).map_err(|error| node.read_failed(error))?;
     Ok(())
+}
+
+/// Returns the text of a failed read, and names a stalled disk, which is its likely cause.
+fn explain(node: &NodeHandle, error: &ApiError) -> String {
+    let text = row(error).1;
+    let is_stalled = |file: &DiskFile| node.disk_stalled_for(*file).is_some();
+
+    match DiskFile::ALL.into_iter().rfind(is_stalled) {
+        Some(file) if *error == ApiError::Timeout => {
+            format!("{text}, and the disk of this member's {} has stalled", file.label())
+        }
+        _ => text.to_string(),
+    }
 }
 
 /// The alarms of a source count only for linearizable checks, because a restart would not clear them.
@@ -107,7 +127,7 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Che
     } else if !serializable && !node.finds_leader().await {
         "RAFT NO LEADER".to_string()
     } else if let Err(error) = probe(node, serializable).await {
-        format!("RANGE ERROR:{}", row(&error).1.replace('"', "'"))
+        format!("RANGE ERROR:{}", explain(node, &error).replace('"', "'"))
     } else {
         counts.change(|found| found.healthy += 1);
         return (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
@@ -206,7 +226,7 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         }
         node.wait_current().await.map_err(|why| why.describe("keyspace"))?;
     }
-    let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| row(&error).1.to_string());
+    let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| explain(node, &error));
     match name {
         "data_corruption" => match alarms(node, false).contains(&AlarmKind::Corrupt) {
             true => Err("alarm activated: CORRUPT".to_string()),

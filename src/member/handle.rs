@@ -10,13 +10,14 @@ use super::keyspace_limits::KeyspaceLimiter;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
-use crate::telemetry::metrics::Page;
+use crate::telemetry::metrics::{Page, write_disk_stalls};
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
 use quorate_engine::core::upgrade::UpgradeStatus;
 use quorate_engine::io::{BoxFuture, Mono, TaskKind};
 use quorate_engine::repair::{RepairStatus, ScrubConfig};
+use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
@@ -276,6 +277,10 @@ impl NodeHandle {
     pub fn disk_report(&self) -> quorate_engine::core::full_disk::DiskReport {
         self.shared.frontend.metrics.disk_report()
     }
+    /// Returns for how long the disk of `file` has been stalled, if it is.
+    pub(crate) fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
+        self.shared.disk_stalled_for(file)
+    }
     /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
@@ -287,6 +292,8 @@ impl NodeHandle {
         );
 
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
+
+        write_disk_stalls(page, |file| self.disk_stalled_for(file));
 
         let mut recent = lock(&self.shared.frontend.metrics.recent);
         recent.write_to(page, self.now());

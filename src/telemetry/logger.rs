@@ -12,6 +12,7 @@ use quorate_engine::core::action::HashMismatch;
 use quorate_engine::core::events::Event;
 use quorate_engine::io::{Clock, LogPermit, LogThrottle};
 use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::workers::apply::Compacted;
 use quorate_kv::codec::command::decode_proposal;
@@ -61,6 +62,7 @@ pub struct EventLogger {
     campaigns: LogThrottle,
     term_jumps: LogThrottle,
     slow_syncs: LogThrottle,
+    disk_stalls: LogThrottle,
     late_heartbeats: LogThrottle,
     slow_applies: LogThrottle,
     slow_reads: LogThrottle,
@@ -91,6 +93,7 @@ impl EventLogger {
             campaigns: LogThrottle::new(),
             term_jumps: LogThrottle::new(),
             slow_syncs: LogThrottle::new(),
+            disk_stalls: LogThrottle::new(),
             late_heartbeats: LogThrottle::new(),
             slow_applies: LogThrottle::new(),
             slow_reads: LogThrottle::new(),
@@ -356,6 +359,18 @@ impl EventLogger {
                 "expected-duration" = ?SLOW_SYNC,
                 "left-out" = left_out,
                 "slow fdatasync"
+            );
+        }
+    }
+
+    /// Logs a disk operation while it runs, because it may never end.
+    pub(crate) fn disk_stalled(&self, file: DiskFile) {
+        if let Some(LogPermit { left_out }) = self.disk_stalls.record(self.clock.now()) {
+            tracing::warn!(
+                "local-member-id" = %self.node,
+                file = file.label(),
+                "left-out" = left_out,
+                "a disk has stalled"
             );
         }
     }

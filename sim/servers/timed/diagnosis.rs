@@ -16,7 +16,7 @@ use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Judge, LastingFault, Unmasked};
+use quorate_dst::timed::{Device, Judge, LastingFault, Unmasked};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -105,9 +105,10 @@ fn is_problem(lasting: &LastingFault) -> bool {
 /// Returns whether `diagnose` has a check for the fault, and the members have had time to observe it.
 fn is_understood(judge: &Judge, lasting: &LastingFault, now_us: u64) -> bool {
     let is_alone = judge.faults.0.len() == 1;
-    let have_run = lasting.members.iter().all(|it| judge.was_present(*it, lasting.from_us, now_us));
+    let have_run = lasting.members.iter().all(|it| judge.has_run(*it, lasting.from_us, now_us));
     match lasting.fault {
         Fault::SlowWal => is_alone && have_run && lasting.delay_us < SECOND,
+        Fault::HungWal | Fault::HungStore => is_alone && have_run,
         Fault::CutLink => is_alone && judge.leader_during(GroupId::ROOT, now_us, now_us).is_some(),
         _ => false,
     }
@@ -122,7 +123,7 @@ fn check_named(found: &[Finding], lasting: &LastingFault, is_known: bool) -> Che
         Fault::CutLink | Fault::LossyLink => UNCONNECTED,
         Fault::CrashLoop => &["unreachable"],
         Fault::Starved => &[],
-        _ => &["slow-fsync"],
+        _ => &["slow-fsync", "stalled-disk"],
     };
     let is_about = |it: &Finding| lasting.members.iter().any(|host| names(it, *host));
 
@@ -133,6 +134,13 @@ fn check_named(found: &[Finding], lasting: &LastingFault, is_known: bool) -> Che
         if is_known { "" } else { ", for which it has no check" }
     );
     Ok(())
+}
+
+/// Returns whether the fault is on the very disk that the finding names.
+fn can_stall(lasting: &LastingFault, finding: &Finding) -> bool {
+    let named = if finding.problem.contains("its WAL") { Device::Wal } else { Device::Store };
+    let is_named = lasting.members.iter().any(|host| names(finding, *host));
+    is_named && lasting.device() == Some(named) && lasting.delay_us > SLOW_SYNC_US
 }
 
 fn check_explained(
@@ -150,6 +158,7 @@ fn check_explained(
                 let mut members = faults.iter().filter(can_slow_syncs).flat_map(|it| &it.members);
                 members.any(|host| names(finding, *host))
             }
+            "stalled-disk" => faults.iter().any(|it| can_stall(it, finding)),
             "frequent-elections" => elections >= ELECTIONS_FREQUENT,
             "no-leader" | "several-leaders" | "catching-up" | "not-serving" => is_troubled,
             kind => is_troubled && (UNCONNECTED.contains(&kind) || kind.starts_with("keyspace-")),

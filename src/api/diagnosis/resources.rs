@@ -36,6 +36,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         damage(cluster, member, found);
         space(member, found);
         uncompressed_size(member, found);
+        stalls(member, found);
         fsync(member, found);
         notes(member, found);
     }
@@ -236,6 +237,29 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
                 "raise the quota, or delete keys and compact the history. See docs/tuning.md",
             );
         }
+    }
+}
+
+fn stalls(member: &Member<'_>, found: &mut Diagnosis) {
+    for stall in member.report.series("quorate_disk_stalled_seconds").filter(|it| it.value > 0.0) {
+        let file = if stall.label("file") == "wal" { "WAL" } else { "store" };
+        let first = match member.leads && !member.peers.is_empty() && file == "store" {
+            true => {
+                "this member leads, so all writes may stop: run `quorate ctl move-leader`, and "
+            }
+            false => "",
+        };
+
+        found.add(
+            "stalled-disk",
+            format!(
+                "{} has a stalled disk: an operation on its {file} has not returned for {:.0} s",
+                member.label, stall.value
+            ),
+            format!(
+                "{first}check the disk and the kernel's log. The member resumes when the disk does"
+            ),
+        );
     }
 }
 

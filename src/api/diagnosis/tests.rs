@@ -213,6 +213,12 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
     ),
     (
         "A disk becomes slow",
+        |all| all[1].export("quorate_disk_stalled_seconds{file=\"store\"} 12.2"),
+        "stalled-disk",
+        "its store has not returned for 12 s\",\"remedy\":\"this member leads",
+    ),
+    (
+        "A disk becomes slow",
         |all| (all[0].leader, all[0].is_stuck) = (all[0].id, true),
         "not-serving several-leaders",
         "cannot commit writes",

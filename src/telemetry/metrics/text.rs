@@ -1,11 +1,13 @@
 //! Formats a member's metrics for Prometheus.
 
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
+use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Writes a metric family with one sample per peer. `label` is the name of the label that holds the
 /// peer's ID: "To", "From" or "Remote". With "Remote", each sample also gets a "Local" label with
@@ -29,6 +31,21 @@ fn by_peer<T>(
 fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
     page.family(name, Type::Histogram, help);
     page.histogram(name, &[], histogram);
+}
+
+pub(crate) fn write_disk_stalls(
+    page: &mut Page,
+    stalled_for: impl Fn(DiskFile) -> Option<Duration>,
+) {
+    let name = "quorate_disk_stalled_seconds";
+    let help = "How long an operation on the disk of the store or the WAL has not returned; 0 unless \
+                it has taken over a second.";
+    page.family(name, Type::Gauge, help);
+
+    for file in DiskFile::ALL {
+        let seconds = stalled_for(file).unwrap_or_default().as_secs_f64();
+        page.value(name, &[("file", file.label())], seconds);
+    }
 }
 
 impl Metrics {

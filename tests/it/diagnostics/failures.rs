@@ -12,18 +12,20 @@ pub struct Scene {
 }
 
 impl Scene {
+    pub fn start(name: &str, has_auth: bool) -> Scene {
+        let cluster = Cluster::start(name, 3, &FLAGS);
+        cluster.members.iter().for_each(|it| ctl_until_ok(it, &["put", "k", "v"]));
+        if has_auth {
+            enable_auth(&cluster.members[0]);
+        }
+        Scene { cluster, has_auth }
+    }
+
     /// Runs `scenario` on a cluster without auth and on one with auth.
     pub fn run(name: &str, scenario: fn(Scene)) {
         std::thread::scope(|scope| {
             for has_auth in [false, true] {
-                scope.spawn(move || {
-                    let cluster = Cluster::start(name, 3, &FLAGS);
-                    cluster.members.iter().for_each(|it| ctl_until_ok(it, &["put", "k", "v"]));
-                    if has_auth {
-                        enable_auth(&cluster.members[0]);
-                    }
-                    scenario(Scene { cluster, has_auth });
-                });
+                scope.spawn(move || scenario(Scene::start(name, has_auth)));
             }
         });
     }

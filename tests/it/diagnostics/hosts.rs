@@ -2,7 +2,7 @@
 
 use super::failures::Scene;
 use crate::damage::{flip_in, store};
-use crate::harness::{WAIT_TIMEOUT, free_port};
+use crate::harness::{WAIT_TIMEOUT, free_port, http_get};
 use crate::keyspaces::{ctl, ctl_until_ok};
 use crate::space::SmallDisk;
 use crate::space::full_disk::fill;
@@ -74,6 +74,33 @@ fn a_slow_disk_a_failed_fsync_and_a_partition() {
         scene.restart_with_fault(2, "connect", "error=ENETUNREACH");
         scene.expect(&[0], "disconnected").says("connected to 0 of 2");
     });
+}
+
+#[requires(strace)]
+#[test]
+fn a_hung_disk_is_named_and_fails_the_health_checks() {
+    let mut scene = Scene::start("diagnose-hung", false);
+    scene.restart_with_fault(0, "fdatasync", "delay_enter=1000s:when=30");
+    scene.member(0).wait_until_serving();
+
+    // Only the WAL's thread syncs that often.
+    (0..45).for_each(|_| scene.ctl(1, "put k v"));
+    scene.member(0).wait_for_log(&["a disk has stalled", "wal"]);
+
+    let client = scene.member(0).client();
+    let checks = ["/readyz", "/health"].map(|path| {
+        let client = client.clone();
+        std::thread::spawn(move || http_get(&client, path).expect("an answer"))
+    });
+    scene
+        .expect(&[], "stalled-disk not-serving? several-leaders?")
+        .says(&format!("{client} has a stalled disk: an operation on its WAL"));
+
+    for check in checks {
+        let (status, text) = check.join().expect("the check ends");
+        assert_eq!(status, 503, "{text}");
+        assert!(text.contains("the disk of this member's wal has stalled"), "{text}");
+    }
 }
 
 #[requires(faketime)]

@@ -105,6 +105,11 @@ impl Judge {
         self.absences(member, from_us, until_us).next().is_none()
     }
 
+    /// Like `was_present`, but the member's WAL may have hung.
+    pub fn has_run(&self, member: usize, from_us: u64, until_us: u64) -> bool {
+        self.absences(member, from_us, until_us).all(|it| it.how == Absence::Hung)
+    }
+
     /// Returns the member that has led `group` throughout the two times, if there is one.
     pub fn leader_during(&self, group: GroupId, from_us: u64, until_us: u64) -> Option<usize> {
         let mut tenures = self.tenures.get(&group)?.iter();

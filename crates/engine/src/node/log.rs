@@ -77,6 +77,9 @@ impl Log {
                     );
                 }
             }
+            Observation::DiskStalled(file) => {
+                warn!(file = file.label(), "a disk operation has not returned for over a second");
+            }
             Observation::StoreSynced(group, took) if took > SLOW_SYNC => {
                 warn!(group = name(group), ?took, "a slow `sync` has ended");
             }

@@ -8,6 +8,7 @@ mod repair;
 pub mod slots;
 
 use super::Frontend;
+use super::disk_stalls::DiskStalls;
 pub use super::lock;
 use super::mailbox::Mailbox;
 use super::readiness::Readiness;
@@ -150,6 +151,7 @@ pub struct Shared<F: Frontend> {
     pub(super) slots: Slots<F>,
     pub(super) readiness: Readiness,
     pub(super) repairs: Repairs,
+    pub(super) disk_stalls: DiskStalls,
     /// The cluster's membership and its list of groups, as last published to client tasks.
     pub root: Mutex<Arc<ClusterState>>,
     /// The store's space usage, as last published.
@@ -194,6 +196,7 @@ impl<F: Frontend> Shared<F> {
             slots: Slots::default(),
             readiness: Readiness::default(),
             repairs: Repairs::default(),
+            disk_stalls: DiskStalls::default(),
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),

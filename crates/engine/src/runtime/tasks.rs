@@ -19,6 +19,7 @@ mod apply_threads;
 mod core_task;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
+use super::disk_stalls::{self, DiskUser};
 use super::mailbox::Mailbox;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
@@ -138,6 +139,8 @@ pub fn spawn<F: Frontend>(
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
+    let stalls = Box::pin(disk_stalls::watch(shared.clone()));
+    tasks.push(spawner.spawn("disk-stalls", TaskKind::Shared, stalls));
 
     let watchdog = Box::pin(stop_if_a_task_ends(router, tasks.clone()));
     tasks.push(spawner.spawn("watchdog", TaskKind::Shared, watchdog));
@@ -201,6 +204,13 @@ impl<F: Frontend> Router<F> {
         let mut answered = WakeBatch::default();
         effects.into_iter().for_each(|effect| self.execute(effect, &mut answered));
         answered.wake();
+    }
+
+    async fn save_history(&self, user: DiskUser) -> Result<(), StorageError> {
+        let _operation = self.shared.disk_stalls.begin(user);
+        self.streams.save_history()?;
+        wait_for_disk(&*self.shared.io.tasks).await;
+        Ok(())
     }
 
     /// Executes one effect. Responses are added to `answered`, which the caller delivers as one
@@ -272,8 +282,18 @@ impl<F: Frontend> StoreTask<F> {
     }
 
     async fn step(&mut self) -> Result<(), StorageError> {
+        let shared = &self.router.shared;
+
+        // The transfer of a Raft snapshot may wait for the application instead of the disk.
+        let is_transfer = matches!(
+            self.worker.next(),
+            Some(StoreStep::Job(StoreJob::Serve { .. } | StoreJob::Install(_)))
+        );
+        let operation = (!is_transfer).then(|| shared.disk_stalls.begin(DiskUser::StoreWorker));
         let effects = self.worker.step()?;
-        wait_for_disk(&*self.router.shared.io.tasks).await;
+        wait_for_disk(&*shared.io.tasks).await;
+        drop(operation);
+
         self.router.execute_all(effects);
         Ok(())
     }
@@ -288,7 +308,7 @@ impl<F: Frontend> StoreTask<F> {
         let mut history_due = clock.now();
         while !self.worker.is_over() {
             if clock.now() >= history_due {
-                self.router.streams.save_history()?;
+                self.router.save_history(DiskUser::StoreWorker).await?;
                 history_due = clock.now() + STORE_UPKEEP;
             }
 

@@ -13,6 +13,7 @@ use crate::effects::effect::Effect;
 use crate::io::tasks::wait_for_disk;
 use crate::io::{TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
+use crate::runtime::disk_stalls::DiskUser;
 use crate::runtime::shared::{ExitReason, lock};
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
@@ -134,8 +135,7 @@ impl<F: Frontend> CoreTask<F> {
                 Effect::Roles { roles, stepped } => {
                     // The reports that came with the votes must outlast the new leader's entries.
                     if roles.iter().any(|soft| !soft.leader.is_none()) {
-                        self.router.streams.save_history()?;
-                        wait_for_disk(&*self.router.shared.io.tasks).await;
+                        self.router.save_history(DiskUser::Core).await?;
                     }
                     self.publish_roles(&roles, &stepped);
                 }
@@ -162,8 +162,12 @@ impl<F: Frontend> CoreTask<F> {
             let is_sync = matches!(job, WalJob::Sync(_));
             let began = shared.io.clock.now();
             let bytes_before = self.log.wal.appended_bytes();
+
+            let operation = shared.disk_stalls.begin(DiskUser::WalWorker);
             let result = self.log.step()?;
             wait_for_disk(&*shared.io.tasks).await;
+            drop(operation);
+
             let took = shared.io.clock.now() - began;
             if is_write {
                 let written = self.log.wal.appended_bytes() - bytes_before;
@@ -194,6 +198,8 @@ impl<F: Frontend> CoreTask<F> {
             if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
                 break;
             }
+
+            let _operation = self.router.shared.disk_stalls.begin(DiskUser::WalWorker);
             if let Maintenance::NoRoom(error) = self.log.maintain()? {
                 tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
             }

@@ -1,0 +1,186 @@
+//! Notices a disk operation that does not return.
+//!
+//! The thread that waits for a disk cannot report that, so it only marks its operations, and another task
+//! looks at the marks once a second. An operation has stalled if that task sees it twice. Its age would be
+//! a worse measure, because it also grows while the whole process is paused.
+
+use super::shared::{Shared, lock};
+use super::{Frontend, Observation};
+use crate::io::{Mono, biased_select};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Names a disk by the file that a member keeps on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFile {
+    Store,
+    Wal,
+}
+
+impl DiskFile {
+    pub const ALL: [DiskFile; 2] = [DiskFile::Store, DiskFile::Wal];
+
+    /// The value of the `file` label in metrics, and of that field in the log output.
+    pub fn label(self) -> &'static str {
+        match self {
+            DiskFile::Store => "store",
+            DiskFile::Wal => "wal",
+        }
+    }
+}
+
+/// The places where a task waits for a disk. Each runs one operation at a time.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DiskUser {
+    WalWorker,
+    StoreWorker,
+    /// The core, which saves the member's history beside the store.
+    Core,
+}
+
+impl DiskUser {
+    const ALL: [DiskUser; 3] = [DiskUser::WalWorker, DiskUser::StoreWorker, DiskUser::Core];
+
+    fn file(self) -> DiskFile {
+        match self {
+            DiskUser::WalWorker => DiskFile::Wal,
+            DiskUser::StoreWorker | DiskUser::Core => DiskFile::Store,
+        }
+    }
+}
+
+/// A running operation, and the check that saw it first.
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    mark: u64,
+    since: Mono,
+    is_stalled: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct DiskStalls {
+    /// For each user, a number that grows at both ends of an operation, and so is odd in between.
+    marks: [AtomicU64; DiskUser::ALL.len()],
+    sightings: Mutex<[Option<Sighting>; DiskUser::ALL.len()]>,
+}
+
+/// Marks an operation as running, until it is dropped.
+pub(super) struct Operation<'a>(&'a AtomicU64);
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, Relaxed);
+    }
+}
+
+impl DiskStalls {
+    pub fn begin(&self, user: DiskUser) -> Operation<'_> {
+        let mark = &self.marks[user as usize];
+        let before = mark.fetch_add(1, Relaxed);
+        debug_assert!(before.is_multiple_of(2), "{user:?} runs two operations at once");
+        Operation(mark)
+    }
+
+    /// Looks at the running operations, and returns the files of those that have just stalled.
+    fn check(&self, now: Mono) -> Vec<DiskFile> {
+        let mut sightings = lock(&self.sightings);
+        let mut stalled = Vec::new();
+
+        for user in DiskUser::ALL {
+            let mark = self.marks[user as usize].load(Relaxed);
+            match &mut sightings[user as usize] {
+                Some(seen) if seen.mark == mark => {
+                    if !std::mem::replace(&mut seen.is_stalled, true) {
+                        stalled.push(user.file());
+                    }
+                }
+                outdated => {
+                    let is_running = !mark.is_multiple_of(2);
+                    let first = Sighting { mark, since: now, is_stalled: false };
+                    *outdated = is_running.then_some(first);
+                }
+            }
+        }
+
+        stalled.dedup();
+        stalled
+    }
+
+    fn stalled_for(&self, file: DiskFile, now: Mono) -> Option<Duration> {
+        let sightings = *lock(&self.sightings);
+        let of_user = |user: DiskUser| {
+            let seen = sightings[user as usize].filter(|seen| seen.is_stalled)?;
+            let is_running = seen.mark == self.marks[user as usize].load(Relaxed);
+            is_running.then(|| now.since(seen.since))
+        };
+        DiskUser::ALL.into_iter().filter(|user| user.file() == file).filter_map(of_user).max()
+    }
+}
+
+impl<F: Frontend> Shared<F> {
+    /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.
+    #[doc(hidden)]
+    pub fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
+        self.disk_stalls.stalled_for(file, self.io.clock.now())
+    }
+}
+
+/// Reports each stall once, until the member stops.
+pub(super) async fn watch<F: Frontend>(shared: Arc<Shared<F>>) {
+    let clock = &*shared.io.clock;
+    loop {
+        biased_select! {
+            () = shared.stopping() => return,
+            () = clock.sleep_until(clock.now() + CHECK_INTERVAL) => {},
+        }
+
+        for file in shared.disk_stalls.check(clock.now()) {
+            F::observe(&shared, Observation::DiskStalled(file));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Mono {
+        Mono(0) + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_stall_is_reported_once_and_ends_with_its_operation() {
+        let stalls = DiskStalls::default();
+        let operation = stalls.begin(DiskUser::WalWorker);
+        let reports = [1, 2, 3].map(|second| stalls.check(at(second)));
+
+        assert_eq!(reports, [vec![], vec![DiskFile::Wal], vec![]]);
+        assert_eq!(stalls.stalled_for(DiskFile::Wal, at(4)), Some(Duration::from_secs(3)));
+        assert_eq!(stalls.stalled_for(DiskFile::Store, at(4)), None);
+
+        drop(operation);
+        assert_eq!(stalls.stalled_for(DiskFile::Wal, at(4)), None);
+    }
+
+    #[test]
+    fn a_disk_that_is_always_busy_has_not_stalled() {
+        let stalls = DiskStalls::default();
+        for second in 0..5 {
+            let _operation = stalls.begin(DiskUser::StoreWorker);
+            assert_eq!(stalls.check(at(second)), []);
+        }
+    }
+
+    #[test]
+    fn a_pause_of_the_process_is_no_stall() {
+        let stalls = DiskStalls::default();
+        assert_eq!(stalls.check(at(0)), []);
+
+        let _operation = stalls.begin(DiskUser::WalWorker);
+        assert_eq!(stalls.check(at(60)), []);
+        assert_eq!(stalls.stalled_for(DiskFile::Wal, at(60)), None);
+    }
+}
