@@ -87,7 +87,8 @@ pub fn parse(text: &str) -> Result<Seed, String> {
     };
     match seed.reseeded.iter().find(is_wrong) {
         Some((name, _)) => Err(format!(
-            "{text:?} is not a seed: {name} is neither with.FAULT nor FAULT.MEMBER.TIME"
+            "{text:?} is not a seed: {name} is neither with.FAULT nor FAULT.MEMBER.TIME with a \
+             known fault"
         )),
         None => Ok(seed),
     }

@@ -134,7 +134,7 @@ impl fmt::Display for LastingFault {
         }
         write!(f, " since {}", millis(self.from_us))?;
         if self.delay_us < NEVER_US {
-            write!(f, " ({})", millis(self.delay_us))?;
+            write!(f, " (delay {})", millis(self.delay_us))?;
         }
         Ok(())
     }

@@ -287,7 +287,7 @@ impl Judge {
 
         let cause = match self.is_stopped_by_store(request) {
             true => "the leader's store is hung",
-            false => "it has waited for a slow member",
+            false => "it has waited for a slow member or link",
         };
         ensure!(
             until_us <= start_us + bound_us,
