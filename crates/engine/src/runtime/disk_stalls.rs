@@ -4,14 +4,13 @@
 //! looks at the marks once a second. An operation has stalled if that task sees it twice. Its age would be
 //! a worse measure, because it also grows while the whole process is paused.
 
-use super::shared::{Shared, lock};
-use super::{Frontend, Observation};
-use crate::io::{Mono, biased_select};
+use super::lock;
+use crate::io::Mono;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Names a disk by the file that a member keeps on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +84,7 @@ impl DiskStalls {
     }
 
     /// Looks at the running operations, and returns the files of those that have just stalled.
-    fn check(&self, now: Mono) -> Vec<DiskFile> {
+    pub fn check(&self, now: Mono) -> Vec<DiskFile> {
         let mut sightings = lock(&self.sightings);
         let mut stalled = Vec::new();
 
@@ -109,7 +108,7 @@ impl DiskStalls {
         stalled
     }
 
-    fn stalled_for(&self, file: DiskFile, now: Mono) -> Option<Duration> {
+    pub fn stalled_for(&self, file: DiskFile, now: Mono) -> Option<Duration> {
         let sightings = *lock(&self.sightings);
         let of_user = |user: DiskUser| {
             let seen = sightings[user as usize].filter(|seen| seen.is_stalled)?;
@@ -117,29 +116,6 @@ impl DiskStalls {
             is_running.then(|| now.since(seen.since))
         };
         DiskUser::ALL.into_iter().filter(|user| user.file() == file).filter_map(of_user).max()
-    }
-}
-
-impl<F: Frontend> Shared<F> {
-    /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.
-    #[doc(hidden)]
-    pub fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
-        self.disk_stalls.stalled_for(file, self.io.clock.now())
-    }
-}
-
-/// Reports each stall once, until the member stops.
-pub(super) async fn watch<F: Frontend>(shared: Arc<Shared<F>>) {
-    let clock = &*shared.io.clock;
-    loop {
-        biased_select! {
-            () = shared.stopping() => return,
-            () = clock.sleep_until(clock.now() + CHECK_INTERVAL) => {},
-        }
-
-        for file in shared.disk_stalls.check(clock.now()) {
-            F::observe(&shared, Observation::DiskStalled(file));
-        }
     }
 }
 

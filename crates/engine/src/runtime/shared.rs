@@ -8,7 +8,7 @@ mod repair;
 pub mod slots;
 
 use super::Frontend;
-use super::disk_stalls::DiskStalls;
+use super::disk_stalls::{DiskFile, DiskStalls};
 pub use super::lock;
 use super::mailbox::Mailbox;
 use super::readiness::Readiness;
@@ -28,6 +28,7 @@ use repair::Repairs;
 use slots::Slots;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
@@ -246,6 +247,12 @@ impl<F: Frontend> Shared<F> {
         for slot in self.slots() {
             F::interrupt(&slot.frontend);
         }
+    }
+
+    /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.
+    #[doc(hidden)]
+    pub fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
+        self.disk_stalls.stalled_for(file, self.io.clock.now())
     }
 
     /// Returns whether the member has begun to stop.

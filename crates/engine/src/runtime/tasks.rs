@@ -139,12 +139,26 @@ pub fn spawn<F: Frontend>(
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
-    let stalls = Box::pin(disk_stalls::watch(shared.clone()));
+    let stalls = Box::pin(report_disk_stalls(shared.clone()));
     tasks.push(spawner.spawn("disk-stalls", TaskKind::Shared, stalls));
 
     let watchdog = Box::pin(stop_if_a_task_ends(router, tasks.clone()));
     tasks.push(spawner.spawn("watchdog", TaskKind::Shared, watchdog));
     Running { shared, tasks, streams, log_ends, marker: None, outdated: None, _lock: lock }
+}
+
+async fn report_disk_stalls<F: Frontend>(shared: Arc<Shared<F>>) {
+    let clock = &*shared.io.clock;
+    loop {
+        biased_select! {
+            () = shared.stopping() => return,
+            () = clock.sleep_until(clock.now() + disk_stalls::CHECK_INTERVAL) => {},
+        }
+
+        for file in shared.disk_stalls.check(clock.now()) {
+            F::observe(&shared, Observation::DiskStalled(file));
+        }
+    }
 }
 
 /// Stops the member if one of `tasks` ends before it does, or has got no thread.
