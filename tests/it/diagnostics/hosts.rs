@@ -2,11 +2,12 @@
 
 use super::failures::Scene;
 use crate::damage::{flip_in, store};
-use crate::harness::{WAIT_TIMEOUT, free_port, http_get};
+use crate::harness::{Member, WAIT_TIMEOUT, free_port, http_get};
 use crate::keyspaces::{ctl, ctl_until_ok};
 use crate::space::SmallDisk;
 use crate::space::full_disk::fill;
 use quorate_requires::requires;
+use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -45,6 +46,25 @@ impl Scene {
     }
 }
 
+/// Ends a member's `strace` when it is dropped. While that delays a call, the member cannot be reaped.
+struct Tracer(Pid);
+
+impl Tracer {
+    fn of(member: &Member) -> Tracer {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid()));
+        let status = status.expect("the member runs");
+        let pid = status.lines().find_map(|line| line.strip_prefix("TracerPid:"));
+        let pid = pid.and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?));
+        Tracer(pid.expect("the member is traced"))
+    }
+}
+
+impl Drop for Tracer {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::KILL);
+    }
+}
+
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
 }
@@ -80,8 +100,9 @@ fn a_slow_disk_a_failed_fsync_and_a_partition() {
 #[test]
 fn a_hung_disk_is_named_and_fails_the_health_checks() {
     let mut scene = Scene::start("diagnose-hung", false);
-    scene.restart_with_fault(0, "fdatasync", "delay_enter=1000s:when=30");
+    scene.restart_with_fault(0, "fdatasync", "delay_enter=120s:when=30");
     scene.member(0).wait_until_serving();
+    let _tracer = Tracer::of(scene.member(0));
 
     // Only the WAL's thread syncs that often.
     (0..45).for_each(|_| scene.ctl(1, "put k v"));
