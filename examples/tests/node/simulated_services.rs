@@ -18,6 +18,10 @@ fn state(queue: &v1::Queue, finished: Option<u64>) -> State {
 }
 
 fn queue() -> Simulation<InMemory<Queue>, State> {
+    queue_with(Retry::InSession)
+}
+
+fn queue_with(retry: Retry) -> Simulation<InMemory<Queue>, State> {
     let workload =
         Workload::<InMemory<Queue>>::with_replies(|client, replies| match replies.last() {
             Some(Reply::Claimed(Some((id, _)))) if !client.one_in(3) => Command::Finish(*id),
@@ -25,7 +29,7 @@ fn queue() -> Simulation<InMemory<Queue>, State> {
             _ if client.one_in(2) => Command::Claim { lease_ms: client.between(100, 2_000) },
             _ => Command::Push(format!("job at {}", client.now_ms())),
         })
-        .retry(Retry::InSession);
+        .retry(retry);
     Simulation::new(workload, |view| view.read(|it| state(&it.queue, it.finished)))
         .upgrade_from::<InMemory<v1::Queue>>(|view| view.read(|queue| state(queue, None)))
         .invariant("no job is lost", |(_, _, lost)| *lost == 0)
@@ -68,11 +72,13 @@ fn a_correct_queue_passes() {
     );
 }
 
-/// Only in a burst do commands arrive together.
+/// Only in a burst do commands arrive together. With sessions they seldom do, because each of its
+/// clients first opens one.
 #[test]
 fn a_correct_queue_passes_with_command_batches() {
     let faults = [Fault::Burst, Fault::Crash, Fault::LostReply];
-    assert_reached(&queue().faults(&faults).search(20).run(), &["raft/commands-batched"]);
+    let summary = queue_with(Retry::Never).faults(&faults).search(20).run();
+    assert_reached(&summary, &["raft/commands-batched"]);
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn a_lasting_fault_makes_a_run_timed_and_no_timed_run_is_a_small_world() {
 fn a_tape_can_hold_the_long_heartbeat_interval_of_a_slow_cluster() {
     let plan = |seed| {
         let seed = variation::parse(&format!("{seed}/with.distant-link:1")).unwrap();
-        let mut plan = Plan::of(&seed, |_| {});
+        let mut plan = Plan::of(&seed, |plan| plan.clients = 1);
         plan.vary(&|_, _| true);
         plan
     };
