@@ -22,7 +22,7 @@ const LOST_LEASE: Finding = Finding {
     name: "lease-expires-during-sync",
     rules: &["renewal-ignored"],
     phrase: "was waiting for the leader's disk",
-    seed: Some("959912977/brief:1/timed:1"),
+    seed: Some("233724838/brief:1/timed:1"),
 };
 
 const SLOW_MEMBER: Finding = Finding {
