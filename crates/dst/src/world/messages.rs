@@ -74,7 +74,7 @@ impl<A: Application> World<A> {
         let sender = (self.slots[from].incarnation, self.slots[from].wiped);
         let extra_us = self.lasting_message_us(from, to);
         let flights =
-            self.net.send(self.now_us, from, to, &what, extra_us, &mut self.report.faults);
+            self.net.send_delayed(self.now_us, from, to, &what, extra_us, &mut self.report.faults);
         // Check that the message survives encoding and decoding.
         let mut bytes = BytesMut::with_capacity(256);
         what.encode(&mut bytes);

@@ -414,8 +414,20 @@ impl<F: LinkFault> Net<F> {
     }
 
     /// Sends a message, and returns what is now in flight: the message itself unless it was lost,
-    /// and any duplicates that faults created. The message takes `extra_us` longer than usual.
+    /// and any duplicates that faults created.
     pub fn send(
+        &mut self,
+        now_us: u64,
+        from: usize,
+        to: usize,
+        message: &NodeMessage,
+        counters: &mut Counters<F>,
+    ) -> Vec<Flight<F>> {
+        self.send_delayed(now_us, from, to, message, 0, counters)
+    }
+
+    /// Like `send`, but the message takes `extra_us` longer than usual.
+    pub(crate) fn send_delayed(
         &mut self,
         now_us: u64,
         from: usize,
