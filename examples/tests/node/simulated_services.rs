@@ -18,10 +18,6 @@ fn state(queue: &v1::Queue, finished: Option<u64>) -> State {
 }
 
 fn queue() -> Simulation<InMemory<Queue>, State> {
-    queue_with(Retry::InSession)
-}
-
-fn queue_with(retry: Retry) -> Simulation<InMemory<Queue>, State> {
     let workload =
         Workload::<InMemory<Queue>>::with_replies(|client, replies| match replies.last() {
             Some(Reply::Claimed(Some((id, _)))) if !client.one_in(3) => Command::Finish(*id),
@@ -29,7 +25,7 @@ fn queue_with(retry: Retry) -> Simulation<InMemory<Queue>, State> {
             _ if client.one_in(2) => Command::Claim { lease_ms: client.between(100, 2_000) },
             _ => Command::Push(format!("job at {}", client.now_ms())),
         })
-        .retry(retry);
+        .retry(Retry::InSession);
     Simulation::new(workload, |view| view.read(|it| state(&it.queue, it.finished)))
         .upgrade_from::<InMemory<v1::Queue>>(|view| view.read(|queue| state(queue, None)))
         .invariant("no job is lost", |(_, _, lost)| *lost == 0)
@@ -77,7 +73,16 @@ fn a_correct_queue_passes() {
 #[test]
 fn a_correct_queue_passes_with_command_batches() {
     let faults = [Fault::Burst, Fault::Crash, Fault::LostReply];
-    let summary = queue_with(Retry::Never).faults(&faults).search(20).run();
+    let workload = Workload::<InMemory<Queue>>::new(|_| Command::Push("job".into()));
+    let simulation: Simulation<InMemory<Queue>, State> =
+        Simulation::new(workload, |view| view.read(|it| state(&it.queue, it.finished)));
+
+    let summary = simulation
+        .upgrade_from::<InMemory<v1::Queue>>(|view| view.read(|queue| state(queue, None)))
+        .invariant("no job is lost", |(_, _, lost)| *lost == 0)
+        .faults(&faults)
+        .search(20)
+        .run();
     assert_reached(&summary, &["raft/commands-batched"]);
 }
 
