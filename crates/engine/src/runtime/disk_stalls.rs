@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+/// An operation that takes longer is only reported. Nothing fails or is retried because of it.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Names a disk by the file that a member keeps on it.
