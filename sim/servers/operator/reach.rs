@@ -68,9 +68,9 @@ impl Disturbed {
 
         let members = world.hosts().count();
         let has_root_quorum = members.saturating_sub(disturbed.len()) > members / 2;
-        let can_be_saved = |homes: &Vec<NodeId>| {
-            let has_quorum = homes.iter().filter(|id| is_reachable(id)).count() > homes.len() / 2;
-            homes.iter().any(is_local) || (has_quorum && has_root_quorum)
+        let can_be_saved = |hosts: &Vec<NodeId>| {
+            let has_quorum = hosts.iter().filter(|id| is_reachable(id)).count() > hosts.len() / 2;
+            hosts.iter().any(is_local) || (has_quorum && has_root_quorum)
         };
 
         // A keyspace that was created or deleted meanwhile has no homes in some of these views.
