@@ -144,10 +144,14 @@ pub(super) fn create(
 
 /// Returns the length in bytes for a new segment. It is the configured size, unless more is needed
 /// to hold the header, a first batch with this `need`, and the seal batch that ends every segment.
+///
+/// The header grows with the number of groups. Batches get at least as much space as it takes, because
+/// otherwise every batch could need a segment of its own.
 pub(super) fn segment_length(options: WalOptions, format: u32, groups: usize, need: Need) -> u64 {
     let header = Header::bytes_for(groups);
     let headers = if format >= MIRRORED_FORMAT { 2 * header + 16 } else { header };
-    options.segment_bytes.max(headers + need.in_segment(options, format))
+    let batches = need.in_segment(options, format).max(headers);
+    options.segment_bytes.max(headers + batches)
 }
 
 /// Creates a segment with `header`, and makes both the header and the file name durable.

@@ -352,3 +352,15 @@ fn one_batch_copies_at_most_a_quarter_of_a_segment_forward() {
     left.dedup();
     assert_eq!(left, [4, 3, 2, 1, 0]);
 }
+
+#[test]
+fn a_header_larger_than_a_segment_leaves_room_for_many_batches() {
+    let mut wal = create(&MemDisk::new(1), tiny());
+    put(&mut wal, (1..=200).map(|n| vote(n, 1)).collect());
+    let before = wal.current().sequence;
+
+    for term in 2..=50 {
+        put(&mut wal, vec![vote(1, term)]);
+    }
+    assert_eq!(wal.current().sequence, before + 1);
+}
