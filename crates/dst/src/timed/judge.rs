@@ -180,6 +180,11 @@ impl Judge {
         }
     }
 
+    /// Returns the kind of violation that `check_masking` would report now.
+    pub fn rarest_deferred(&self) -> Option<Unmasked> {
+        self.deferred.keys().next().copied()
+    }
+
     /// Fails if clients or operators were served worse than the best quorum allows.
     pub fn check_masking(&mut self) -> Checked {
         self.deferred.pop_first().map_or(Ok(()), |(_, violation)| Err(violation))

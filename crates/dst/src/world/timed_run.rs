@@ -5,10 +5,11 @@ use super::event::Event;
 use super::{Application, Stage, World};
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
+use crate::kit::trace::Renderings;
 use crate::plan::Plan;
 use crate::timed::{
     Absence, Demand, Device, Disturbance, Judge, LastingFaults, NEVER_US, Request, RequestEnd,
-    Target, Timing, script,
+    Target, Timing, Unmasked, script,
 };
 use quorate_engine::core::action::Action;
 use quorate_engine::types::{GroupId, LogIndex, NodeId};
@@ -25,6 +26,8 @@ pub struct TimedRun {
     unapplied: BTreeMap<(usize, GroupId), VecDeque<(LogIndex, u64)>>,
     /// When each frozen member resumes.
     thaws: Vec<(u64, usize)>,
+    /// The kind of the deferred violation that will be reported, and the event log up to that violation.
+    deferred: Option<(Unmasked, (Vec<String>, Renderings))>,
 }
 
 impl TimedRun {
@@ -34,6 +37,7 @@ impl TimedRun {
             stages: BTreeMap::new(),
             unapplied: BTreeMap::new(),
             thaws: Vec::new(),
+            deferred: None,
         })
     }
 }
@@ -76,6 +80,7 @@ impl<A: Application> World<A> {
                 self.disturb(disturbance)?;
             }
             self.check_timed_run()?;
+            self.keep_log_of_deferred();
         }
 
         self.end_timed_run()
@@ -143,6 +148,18 @@ impl<A: Application> World<A> {
         A::at(self, Stage::TimeChecked)
     }
 
+    /// The run goes on after a deferred violation, but its report shows the events that led to it.
+    fn keep_log_of_deferred(&mut self) {
+        let Some(kind) = self.judge().rarest_deferred() else { return };
+        let is_kept = self.timed_run().deferred.as_ref().is_some_and(|(kept, _)| *kept == kind);
+        if is_kept || !self.report.trace.is_on() {
+            return;
+        }
+
+        let log = self.report.trace.render(self.now_us, &self.state_without_hashes(), A::DESCRIBER);
+        self.timed_run().deferred = Some((kind, log));
+    }
+
     /// Judges the calls that are still open, ends the faults, and compares the replicas.
     fn end_timed_run(&mut self) -> Checked {
         for c in 0..self.clients.len() {
@@ -152,6 +169,8 @@ impl<A: Application> World<A> {
                 self.time_call(call, &open, None)?;
             }
         }
+        self.keep_log_of_deferred();
+
         let mut run = self.timed.take().expect("the run is timed");
         self.chaos.is_on = false;
         self.calls.are_stopped = true;
@@ -164,7 +183,11 @@ impl<A: Application> World<A> {
         self.settle()?;
         self.compare_with_model()?;
 
-        if A::IS_MASKING_JUDGED { run.judge.check_masking() } else { Ok(()) }
+        if !A::IS_MASKING_JUDGED {
+            return Ok(());
+        }
+        self.report.log_of_violation = run.deferred.map(|(_, log)| log);
+        run.judge.check_masking()
     }
 
     /// Returns by how much the lasting faults delay a sync that begins now.
