@@ -11,7 +11,6 @@ mod applications;
 mod checkers;
 mod commit;
 mod isolation;
-mod open_findings;
 mod plan;
 mod probes;
 mod self_tests;
@@ -59,7 +58,6 @@ fn main() -> ExitCode {
         space: Space::of(Fault::LISTED).with_timed_runs(3),
         share: 4,
         has_tapes: true,
-        findings: open_findings::OF_MEMBERS,
     };
     let servers = Tier {
         name: "servers",
@@ -71,7 +69,6 @@ fn main() -> ExitCode {
         space: servers::space(),
         share: 4,
         has_tapes: false,
-        findings: open_findings::OF_SERVERS,
     };
     let applications = Tier {
         name: "applications",
@@ -83,7 +80,6 @@ fn main() -> ExitCode {
         space: Space::of(Fault::ALL).with_timed_runs(6),
         share: 2,
         has_tapes: true,
-        findings: &[],
     };
     let threads = Tier {
         name: "threads",
@@ -95,7 +91,6 @@ fn main() -> ExitCode {
         space: Space::default(),
         share: 1,
         has_tapes: false,
-        findings: &[],
     };
     quorate_dst::runner::main(
         &[members, servers, applications, threads],

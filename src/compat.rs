@@ -2012,6 +2012,9 @@ mod wrappers {
                 | EngineEvent::LeaderTransferPostponed { .. }
                 | EngineEvent::SnapshotTooLarge(_)
                 | EngineEvent::TransferFailed(..)
+                | EngineEvent::Impaired(_)
+                | EngineEvent::Blocked(_)
+                | EngineEvent::VerdictsChanged(_)
                 | EngineEvent::ClusterVersionRaised(_)
                 | EngineEvent::ProposalDropped { .. } => return None,
                 EngineEvent::Raft(group, note) => Told::Note(group, note),

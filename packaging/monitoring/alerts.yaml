@@ -190,6 +190,12 @@ groups:
         annotations:
           summary: "Member {{ $labels.instance }} has a slow disk: WAL fsync p99 is {{ $value | humanizeDuration }}"
           description: "Every write waits for an fsync on a majority of the members. Give the member a dedicated SSD."
+      - alert: QuorateMemberImpaired
+        expr: max by (job, instance, cause) (quorate_impaired) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.instance }} is clearly slower than another: {{ $labels.cause }}"
+          description: "The cluster works around it, but could not hide a second fault. Run 'quorate ctl diagnose'."
       - alert: QuorateSlowNetwork
         expr: |
           histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(etcd|quorate).*"}[5m])) > 0.15

@@ -22,6 +22,8 @@ tests:
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="wal"}', values: '0x10 1x20' }
       - { series: 'quorate_disk_stalled_seconds{job="quorate",instance="a",file="wal"}', values: '0x14 2' }
       - { series: 'quorate_disk_stalled_seconds{job="quorate",instance="b",file="store"}', values: '0x14 6' }
+      - { series: 'quorate_impaired{job="quorate",instance="a",cause="cpu"}', values: '0x14 1' }
+      - { series: 'quorate_impaired{job="quorate",instance="a",cause="wal"}', values: '0x15' }
       - { series: 'quorate_storage_damaged{job="quorate",instance="a",kind="page"}', values: '0x10 1x20' }
       - { series: 'quorate_storage_damaged{job="quorate",instance="b",kind="page"}', values: '0x14 1 0x15' }
       - { series: 'quorate_storage_repairs_total{job="quorate",instance="a",kind="page"}', values: '0x30' }
@@ -60,6 +62,13 @@ tests:
             exp_annotations:
               summary: "Member b: the disk that holds its store has stalled"
               description: "An operation has not returned for over 5 s. Check the disk, and run 'quorate ctl diagnose'."
+      - eval_time: 15m
+        alertname: QuorateMemberImpaired
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: a, cause: cpu, severity: warning }
+            exp_annotations:
+              summary: "Member a is clearly slower than another: cpu"
+              description: "The cluster works around it, but could not hide a second fault. Run 'quorate ctl diagnose'."
       - eval_time: 15m
         alertname: QuorateStorageDamaged
         exp_alerts:

@@ -117,6 +117,12 @@ impl Channel {
         self
     }
 
+    /// Makes the member take the client for etcd's Go client, which it may send elsewhere.
+    pub fn with_go_version(mut self) -> Channel {
+        self.metadata.insert("client-api-version", HeaderValue::from_static("3.7"));
+        self
+    }
+
     /// Tells the member how long the client will wait.
     pub fn with_timeout(mut self, timeout_us: u64) -> Channel {
         let value = format!("{timeout_us}u").parse().expect("a number is ASCII");

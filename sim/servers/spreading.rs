@@ -63,6 +63,7 @@ impl SpreadingClient {
                 let host = self.next.fetch_add(1, Ordering::Relaxed) % world.plan.members;
                 if world.client_port(host).is_some() {
                     return Channel::new(world.clone(), host, self.rng.clone())
+                        .with_go_version()
                         .reporting_unprocessed();
                 }
             }

@@ -4,10 +4,10 @@
 //! Each check queries the node. This module only formats the result.
 
 use crate::api::errors::row;
-use crate::member::NodeHandle;
 use crate::member::following::SourceState;
+use crate::member::{NodeHandle, Outage};
 use crate::migration::forward;
-use quorate_engine::io::biased_select;
+use quorate_engine::io::until;
 use quorate_engine::runtime::DiskFile;
 use quorate_kv::types::command::{AlarmKind, RangeRequest};
 use quorate_kv::types::{ApiError, KeyRange};
@@ -81,15 +81,25 @@ async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
         ..RangeRequest::default()
     };
     if !serializable {
-        // The core ends the read at the same time, unless it is waiting for a disk.
-        let deadline = node.now() + node.request_timeout();
-        biased_select! {
-            barrier = node.read_barrier() => barrier?,
-            () = node.sleep_until(deadline) => return Err(ApiError::Timeout),
-        };
+        node.read_barrier().await?;
         Box::pin(forward::keys_view(node, node.view(), false)).await?;
     }
-    node.view().range(&request).map_err(|error| node.read_failed(error))?;
+
+    // The page may be on a disk that hangs.
+    let view = node.view();
+    let read = node.read_short(move || view.range(&request).map(drop));
+    let deadline = node.now() + node.request_timeout();
+    until(&**node.clock(), deadline, read).await.unwrap_or(Err(ApiError::Timeout))
+}
+
+/// Fails if the member's writes do not work, although its reads may.
+fn check_writes(node: &NodeHandle) -> Result<(), String> {
+    if node.outage() == Some(Outage::Disk) {
+        return Err("this member's disk does not keep up".to_string());
+    }
+    if node.are_writes_stuck() {
+        return Err("writes do not advance".to_string());
+    }
     Ok(())
 }
 
@@ -126,6 +136,8 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Che
         format!("ALARM {alarm}")
     } else if !serializable && !node.finds_leader().await {
         "RAFT NO LEADER".to_string()
+    } else if !serializable && let Err(why) = check_writes(node) {
+        why
     } else if let Err(error) = probe(node, serializable).await {
         format!("RANGE ERROR:{}", explain(node, &error).replace('"', "'"))
     } else {
@@ -232,7 +244,15 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
             true => Err("alarm activated: CORRUPT".to_string()),
             false => Ok(()),
         },
-        "linearizable_read" => read(probe(node, false).await),
+        "linearizable_read" => {
+            check_writes(node)?;
+
+            // A load balancer gives up on its probe long before the read would time out.
+            if !node.finds_leader().await {
+                return read(Err(ApiError::NoLeader));
+            }
+            read(probe(node, false).await)
+        }
         "serializable_read" => read(probe(node, true).await),
         "non_learner" => match node.is_restricted_learner() {
             true => Err("not supported for learner".to_string()),

@@ -10,7 +10,7 @@ use super::keyspace_limits::KeyspaceLimiter;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
-use crate::telemetry::metrics::{Page, write_disk_stalls};
+use crate::telemetry::metrics::{Page, write_disk_stalls, write_verdicts};
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
@@ -171,9 +171,24 @@ impl NodeHandle {
     /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
         let stays = |id| self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(id));
-        self.cluster_state()
-            .catalogue
-            .home_for(group, self.shared.node, |id| self.reaches(id) && stays(id))
+        let is_up = |id| self.reaches(id) && stays(id);
+        let verdicts = self.shared.verdicts();
+        let works = |id| is_up(id) && verdicts.works(id);
+        let is_fit = |id| works(id) && !verdicts.impaired_peers.contains(&id);
+
+        // Each choice falls back on any host, so the next, wider one is tried if that has happened.
+        let state = self.cluster_state();
+        let choose = |accepts: &dyn Fn(NodeId) -> bool| {
+            state.catalogue.home_for(group, self.shared.node, accepts)
+        };
+        match choose(&is_fit)? {
+            host if is_fit(host) => Some(host),
+            _ => choose(&works).filter(|host| works(*host)).or_else(|| choose(&is_up)),
+        }
+    }
+    /// Returns whether `member` is reached, answers, and has no hung disk.
+    pub(crate) fn works(&self, member: NodeId) -> bool {
+        self.reaches(member) && self.shared.verdicts().works(member)
     }
     fn peers(&self) -> Option<&Peers> {
         self.shared.streams.get()?.peers()
@@ -281,6 +296,11 @@ impl NodeHandle {
     pub(crate) fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
         self.shared.disk_stalled_for(file)
     }
+    /// Returns whether the WAL has been waiting for a disk for over a second.
+    #[doc(hidden)]
+    pub fn is_wal_stalled(&self) -> bool {
+        self.shared.is_wal_stalled()
+    }
     /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
@@ -294,6 +314,7 @@ impl NodeHandle {
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
 
         write_disk_stalls(page, |file| self.disk_stalled_for(file));
+        write_verdicts(page, &self.shared.verdicts());
 
         let mut recent = lock(&self.shared.frontend.metrics.recent);
         recent.write_to(page, self.now());

@@ -32,6 +32,7 @@ pub mod watches;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use failover::Outage;
 pub use frontend::Observer;
 #[cfg(feature = "inside")]
 pub use growth::admits_rewrites;

@@ -124,6 +124,23 @@ impl EventLogger {
                 "{} starts to transfer leadership to {to}",
                 self.node
             ),
+            Event::Impaired(Some(cause)) => tracing::warn!(
+                "local-member-id" = %self.node,
+                cause = cause.label(),
+                "this member is impaired: it is clearly slower than another"
+            ),
+            Event::Impaired(None) => {
+                tracing::info!("local-member-id" = %self.node, "this member is no longer impaired")
+            }
+            Event::Blocked(Some(disk)) => tracing::warn!(
+                "local-member-id" = %self.node,
+                file = disk.label(),
+                "this member is out of service, because its disk does not keep up"
+            ),
+            Event::Blocked(None) => {
+                tracing::info!("local-member-id" = %self.node, "this member is back in service")
+            }
+            Event::VerdictsChanged(_) => {}
             Event::LeaderTransferPostponed { group, to, for_ms, delay } => tracing::info!(
                 keyspace = self.keyspace(*group),
                 reason = delay.description(),

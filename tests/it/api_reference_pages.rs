@@ -43,6 +43,7 @@ const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("quorate_migration_lag_seconds", &["keyspace"]),
     ("quorate_migration_phase", &["keyspace", "phase"]),
     ("quorate_migration_source", &["keyspace", "state"]),
+    ("quorate_recurring_delay", &["cause", "peer"]),
     ("quorate_operation_pending", &["operation", "subject"]),
     ("quorate_peer_duplicate", &["Remote"]),
     ("quorate_peer_refused", &["Remote", "by", "reason"]),

@@ -77,7 +77,8 @@ impl Browser {
     /// Waits until the page lists the same problems and remedies as `diagnose`.
     fn agrees_with(&self, diagnose: impl Fn() -> Verdict) {
         let script = "return [...document.querySelectorAll('.wrong li')]
-                      .filter((it) => it.dataset.kind !== arguments[0]).map((it) => it.innerText.trim())";
+                      .filter((it) => !arguments[0].split(' ').includes(it.dataset.kind))
+                      .map((it) => it.innerText.trim())";
         let begun = Instant::now();
         loop {
             let (shown, verdict) = (self.run(script, &[IGNORED]), diagnose());

@@ -181,7 +181,9 @@ async fn a_waiter_whose_key_may_remain_is_not_told_that_the_server_stopped() {
 
     cluster.members[1].kill();
     cluster.members[0].send_sigterm();
-    refused(waiter.await.unwrap(), Code::Unavailable, TIMED_OUT);
+
+    // The code depends on whether the waiter has had time for its first look at the queue.
+    assert_eq!(waiter.await.unwrap().unwrap_err().message(), TIMED_OUT);
     assert_exits(&mut cluster.members[0]).await;
 }
 

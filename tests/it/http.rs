@@ -88,7 +88,7 @@ fn health_and_its_options() {
     assert_eq!(page("/livez"), ok("ok\n"));
     let (status, text) = page("/readyz/linearizable_read");
     assert_eq!(status, 503);
-    assert!(text.starts_with("[-]linearizable_read failed: etcdserver: "), "{text}");
+    assert!(text.starts_with("[-]linearizable_read failed: etcdserver: no leader"), "{text}");
 }
 
 /// Name, type and labels of every etcd 3.6 metric that docs/compatibility.md promises.

@@ -25,14 +25,13 @@ pub fn stopping() {
 }
 
 /// Pings systemd's watchdog several times per `WatchdogSec=` period, as long as the member's main loop
-/// keeps iterating. A member that hangs, for example on an unresponsive disk, stops pinging. Never
-/// returns.
+/// keeps iterating and its WAL's disk responds. Never returns.
 pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     let mut last_iterations = None;
     loop {
         let now = handle.core_iterations();
-        if last_iterations.replace(now) != Some(now) {
+        if last_iterations.replace(now) != Some(now) && !handle.is_wal_stalled() {
             notify_or_warn(NotifyState::Watchdog);
         }
         io.clock.sleep_until(io.clock.now() + limit / CHECKS_PER_WATCHDOG_PERIOD).await;

@@ -7,7 +7,7 @@ use crate::probes::probe;
 use crate::types::message::SnapshotMeta;
 use crate::types::prng::Prng;
 use crate::types::{ConfState, Entry, HardState, LogIndex, Message, MessageBody, NodeId, Term};
-use crate::{Boot, Config, Effect, Effects, Note};
+use crate::{Boot, Config, DiskWait, Effect, Effects, Note};
 
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -49,6 +49,7 @@ pub struct Common {
     pub is_suspended: bool,
     /// The last entry that may be emitted for applying, while the host has set a limit.
     pub apply_limit: Option<LogIndex>,
+    pub disk_wait: DiskWait,
 }
 
 impl Common {
@@ -95,6 +96,7 @@ impl Common {
             is_contradicted: false,
             is_suspended: false,
             apply_limit: None,
+            disk_wait: DiskWait::None,
             saved: hard,
             hard,
             log,
@@ -217,6 +219,9 @@ impl Common {
     pub fn campaign_obstacle(&self) -> Option<&'static str> {
         if !self.is_voter(self.id()) {
             Some("not a voter")
+        } else if self.disk_wait == DiskWait::Stalled {
+            // Its new term would depose the leader, and its requests for votes would never leave.
+            Some("its disk has stalled")
         } else if self.installing.is_some() {
             probe("raft/campaign-waits-for-snapshot");
             Some("a snapshot is being installed")

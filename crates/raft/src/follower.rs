@@ -10,7 +10,7 @@ use crate::probes::probe;
 use crate::read_index::Forwarded;
 use crate::types::message::{RejectHint, SnapshotMeta};
 use crate::types::{Entry, LogIndex, MessageBody, NodeId, Term};
-use crate::{Dropped, Effect, Effects, Note};
+use crate::{DiskWait, Dropped, Effect, Effects, Note};
 use bytes::Bytes;
 
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ pub fn on_append(
     entries: Vec<Entry>,
     fx: &mut Effects,
 ) {
-    let slice = match LogSlice::valid(common.term(), prev, entries) {
+    let mut slice = match LogSlice::valid(common.term(), prev, entries) {
         Ok(slice) => slice,
         Err(why) => return fx.push(common.bad_message(leader, "Append", why)),
     };
@@ -118,10 +118,15 @@ pub fn on_append(
     if prev < common.commit() {
         probe("raft/append-before-commit");
         // The append starts before our commit index: it is stale, or the leader does not know our
-        // progress. The leader has every committed entry, so our log matches its log up to our
-        // commit index. Acknowledge that index.
-        return accept(common, leader, common.commit(), fx);
+        // progress, as while our acknowledgements wait for a slow disk. The leader has every committed
+        // entry, so our log matches its log up to our commit index.
+        if slice.last() <= common.commit() {
+            return accept(common, leader, common.commit(), fx);
+        }
+        slice.skip_through(common.commit());
     }
+
+    let (prev, prev_term) = slice.prev();
     if !common.log.matches(prev, prev_term) {
         probe("raft/append-refused");
         fx.push(Effect::Note(Note::AppendRefused { leader, prev }));
@@ -228,6 +233,11 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         fx.push(ignored("this member is not in the snapshot's member list"));
         return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
     }
+    if common.disk_wait == DiskWait::Stalled {
+        // The installation could not end, and the leader trims nothing until it does.
+        fx.push(ignored("this member's disk has stalled"));
+        return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
+    }
     probe("raft/snapshot-accepted");
     common.installing = Some((leader, meta.clone()));
     fx.push(Effect::InstallSnapshot { from: leader, meta });
@@ -328,6 +338,16 @@ mod tests {
         assert_eq!(answers(&append(&mut common, (0, 0), 0, vec![entry(1, 1)])), [(2, true)]);
         assert_eq!(answers(&append(&mut common, (2, 1), 0, vec![])), [(2, true)]);
         assert_eq!((common.commit(), common.log.last()), (LogIndex(2), LogIndex(3)));
+    }
+
+    #[test]
+    fn an_append_from_before_the_commit_index_still_adds_its_new_entries() {
+        let (mut common, _) = follower(&[1, 1]);
+        common.commit_to(LogIndex(2));
+
+        let fx = append(&mut common, (1, 1), 3, vec![entry(2, 1), entry(3, 3)]);
+        assert_eq!(answers(&fx), [(3, true)]);
+        assert_eq!((common.commit(), common.log.last()), (LogIndex(3), LogIndex(3)));
     }
 
     #[test]

@@ -281,6 +281,19 @@ impl Config {
     }
 }
 
+/// What a replica's host is waiting for from its disk.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum DiskWait {
+    /// At most entries, and for no longer than usual.
+    #[default]
+    None,
+    /// The replica's term or vote. An election cannot go on before that, so its timer stands still.
+    Vote,
+    /// Any write, for so long that the replica should neither campaign nor accept a snapshot.
+    Stalled,
+}
+
 /// Limits on a replica's messages, queues and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]

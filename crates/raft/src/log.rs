@@ -67,6 +67,13 @@ impl LogSlice {
     pub fn last(&self) -> LogIndex {
         self.entries.last().map_or(self.prev.0, |entry| entry.index)
     }
+
+    /// Drops the entries up to and including `index`, which must be one of them.
+    pub fn skip_through(&mut self, index: LogIndex) {
+        let count = (index.0 - self.prev.0.0) as usize;
+        self.prev = (index, self.entries[count - 1].term);
+        self.entries.drain(..count);
+    }
 }
 
 /// The result of looking up a range of entries.

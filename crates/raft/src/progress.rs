@@ -9,8 +9,9 @@
 //! ```
 //!
 //! *Probe* searches for the last matching entry. The leader sends one append, and then waits for a
-//! reply to it or to a heartbeat. *Replicate* streams entries: `next` runs ahead of `matched` as
-//! far as the window allows. *Snapshot* sends no entries until the follower reports its position.
+//! reply to it or to a heartbeat (`resume_probe`). *Replicate* streams entries: `next` runs ahead of
+//! `matched` as far as the window allows. *Snapshot* sends no entries until the follower reports its
+//! position.
 
 use crate::probes::probe;
 use crate::types::LogIndex;
@@ -42,6 +43,8 @@ pub struct Progress {
     pub next: LogIndex,
     pub mode: Mode,
     pub window: Window,
+    /// Whether a probe has been sent since the mode last changed.
+    pub is_probe_sent: bool,
     /// Whether the follower has replied since the last quorum check.
     pub active: bool,
     /// The follower rejected an append at an index that it had acknowledged, and has acknowledged
@@ -65,6 +68,7 @@ impl Progress {
             next: last.next(),
             mode: Mode::Probe { paused: false },
             window: Window::default(),
+            is_probe_sent: false,
             active,
             is_suspect: false,
             has_lost_log: false,
@@ -140,6 +144,7 @@ impl Progress {
     pub fn probe(&mut self, next: LogIndex) {
         assert!(next > self.matched, "probing after what is known to match");
         self.next = next;
+        self.is_probe_sent = false;
         self.sent_commit = LogIndex::ZERO;
         self.window.clear();
         self.mode = Mode::Probe { paused: false };
@@ -147,8 +152,23 @@ impl Progress {
 
     pub fn replicate(&mut self) {
         self.next = self.matched.next();
+        self.is_probe_sent = false;
         self.window.clear();
         self.mode = Mode::Replicate;
+    }
+
+    /// Resumes a paused probe after a heartbeat's reply.
+    ///
+    /// A rejection does not wait for the disk, so it would have come before that reply. The probe has
+    /// thus probably matched, and its acknowledgement waits for a slow disk. Streaming at once keeps that
+    /// follower current.
+    pub fn resume_probe(&mut self) {
+        if !matches!(self.mode, Mode::Probe { .. }) {
+            return;
+        }
+
+        let has_matched = std::mem::take(&mut self.is_probe_sent) && !self.is_suspect;
+        self.mode = if has_matched { Mode::Replicate } else { Mode::Probe { paused: false } };
     }
 
     pub fn wait_for_snapshot(&mut self) {
@@ -189,7 +209,10 @@ impl Progress {
     /// append.
     pub fn sent_append(&mut self, last: Option<LogIndex>, bytes: usize) {
         match &mut self.mode {
-            Mode::Probe { paused } => *paused = true,
+            Mode::Probe { paused } => {
+                *paused = true;
+                self.is_probe_sent = true;
+            }
             Mode::Replicate => {
                 if let Some(last) = last {
                     self.next = last.next();

@@ -90,6 +90,7 @@ quorate_dst::rules! {
     "replica-leases": "a replica's leases equal the model's",
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
+    "client-not-redirected": "three election timeouts after one member has hung or was cut off, a client with all endpoints is served",
     "readyz-wrong": "a member that serves no write or no read for several seconds does not always call itself ready",
     "diagnosis-missing": "`diagnose` names each lasting fault and its member",
     "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",

@@ -16,7 +16,7 @@ use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Device, Judge, LastingFault, Unmasked};
+use quorate_dst::timed::{Device, Judge, LastingFault};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -27,6 +27,8 @@ const SLOW_SYNC_US: u64 = 50 * MS;
 const ELECTIONS_FREQUENT: u64 = 5;
 /// The default `--command-timeout`, in default election timeouts.
 const COMMAND_ELECTIONS: u64 = 5;
+/// The kind under which the notes about recurring delays are checked.
+const DELAY: &str = "recurring-delay";
 /// The findings about a member whose peers do not reach it.
 const UNCONNECTED: &[&str] = &["disconnected", "peer-disconnected", "unreachable", "no-quorum"];
 
@@ -71,67 +73,90 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     for survey in surveys {
         reports.push(survey.await.expect("the task is not aborted"));
     }
-    let mut found = Diagnosis::of(&merge(reports), None).problems;
+    let Diagnosis { problems: mut found, notes, .. } = Diagnosis::of(&merge(reports), None);
     found.retain(|it| it.kind != "even-voters" || run.world.plan.members % 2 == 1);
-    run.world.recorder.note(|| format!("diagnose finds {found:?}"));
+    run.world.recorder.note(|| format!("diagnose finds {found:?}, and notes {notes:?}"));
 
-    let mut judge = lock(&run.judge);
+    let delays = notes.into_iter().filter(|note| note.contains("has repeatedly"));
+    let delays = delays.map(|problem| Finding { kind: DELAY, problem, remedy: String::new() });
+    let delays = Vec::from_iter(delays);
+
+    let judge = lock(&run.judge);
     let groups = [GroupId::ROOT, run.keyspace.group];
-    let elections = groups.map(|group| judge.elections(group)).into_iter().max().unwrap_or(0);
-    let is_away = |host| !judge.was_present(host, began_us, run.now_us());
-    let absent = Vec::from_iter(run.world.hosts().filter(|host| is_away(*host)));
-    check_explained(&found, &judge.faults.0, &absent, elections)?;
+    let elections = groups.map(|group| judge.won_elections(group)).into_iter().max().unwrap_or(0);
+    let absent_since = |from_us| {
+        let is_away = |host: &usize| !judge.was_present(*host, from_us, run.now_us());
+        Vec::from_iter(run.world.hosts().filter(is_away))
+    };
 
-    for lasting in judge.faults.0.clone().iter().filter(|it| is_problem(it)) {
-        let is_known = is_understood(&judge, lasting, began_us);
-        let checked = check_named(&found, lasting, is_known);
-        match is_known {
-            true => checked?,
-            false => judge.defer(Unmasked::Diagnosis, checked),
-        }
-    }
-    Ok(())
+    // A member remembers the delays that an earlier absence has caused.
+    check_explained(&found, &judge.faults.0, &absent_since(began_us), elections)?;
+    check_explained(&delays, &judge.faults.0, &absent_since(0), elections)?;
+    found.extend(delays);
+
+    let is_due = |it: &&LastingFault| {
+        let plan = &run.world.plan;
+        is_noticeable(it, plan.election_us()) && !is_hidden(&judge, it, plan.members, began_us)
+    };
+    judge.faults.0.iter().filter(is_due).try_for_each(|lasting| check_named(&found, lasting))
 }
 
-/// Distance is no fault, and a delay matters only from the threshold of a slow sync on.
-fn is_problem(lasting: &LastingFault) -> bool {
-    match lasting.fault {
-        Fault::DistantLink => false,
-        Fault::CrashLoop => true,
-        _ => lasting.delay_us > SLOW_SYNC_US,
-    }
+/// Returns whether the members are sure to meet a delay beyond the manual's threshold for the fault.
+///
+/// A member measures its CPU, its store and its links in whole ticks, and meets a stall only with an
+/// operation that begins during it.
+fn is_noticeable(lasting: &LastingFault, election_us: u64) -> bool {
+    let tick_us = election_us / 10;
+    let least_us = match lasting.fault {
+        Fault::DistantLink => return false,
+        Fault::CrashLoop => return true,
+        Fault::SlowWal => tick_us / 2,
+        Fault::Starved | Fault::LossyLink => 2 * tick_us,
+        Fault::StutteringWal | Fault::SlowStore => 5 * tick_us,
+        _ => 2 * election_us,
+    };
+    lasting.delay_us > least_us
 }
 
-/// Returns whether `diagnose` has a check for the fault, and the members have had time to observe it.
-fn is_understood(judge: &Judge, lasting: &LastingFault, now_us: u64) -> bool {
-    let is_alone = judge.faults.0.len() == 1;
-    let have_run = lasting.members.iter().all(|it| judge.has_run(*it, lasting.from_us, now_us));
+/// Returns whether the fault had nothing to delay, or nobody to remember that.
+fn is_hidden(judge: &Judge, lasting: &LastingFault, members: usize, now_us: u64) -> bool {
+    let is_restarted = |host: &usize| !judge.has_run(*host, lasting.from_us, now_us);
+    let is_stopped = |host: &usize| {
+        let stops_work = |other: &LastingFault| match lasting.device() {
+            Some(_) => other.delay_us > SECOND,
+            None => other.fault == Fault::Starved && other.affects(*host),
+        };
+        judge.faults.0.iter().any(|other| other.fault != lasting.fault && stops_work(other))
+    };
+
     match lasting.fault {
-        Fault::SlowWal => is_alone && have_run && lasting.delay_us < SECOND,
-        Fault::HungWal | Fault::HungStore => is_alone && have_run,
-        Fault::CutLink => is_alone && judge.leader_during(GroupId::ROOT, now_us, now_us).is_some(),
-        _ => false,
+        Fault::CrashLoop => judge.faults.0.len() > 1 || members == 1,
+        _ => lasting.members.iter().any(|host| is_restarted(host) || is_stopped(host)),
     }
 }
 
 fn names(finding: &Finding, host: usize) -> bool {
-    finding.problem.split(|it: char| !it.is_alphanumeric()).any(|word| word == format!("m{host}"))
+    // Without a member list, `diagnose` knows only the endpoint.
+    let mut words = finding.problem.split(|it: char| !it.is_alphanumeric());
+    words.any(|word| word == format!("m{host}")) || finding.problem.contains(&authority(host))
 }
 
-fn check_named(found: &[Finding], lasting: &LastingFault, is_known: bool) -> Checked {
-    let kinds = match lasting.fault {
-        Fault::CutLink | Fault::LossyLink => UNCONNECTED,
-        Fault::CrashLoop => &["unreachable"],
-        Fault::Starved => &[],
-        _ => &["slow-fsync", "stalled-disk"],
+fn check_named(found: &[Finding], lasting: &LastingFault) -> Checked {
+    let (kinds, words): (&[&str], _) = match (lasting.fault, lasting.device()) {
+        (Fault::CutLink, _) => (UNCONNECTED, "messages"),
+        (Fault::CrashLoop, _) => (&["unreachable"], "connection"),
+        (Fault::Starved, _) => (&["unreachable"], "CPU"),
+        (_, None) => (&[], "messages"),
+        (_, Some(Device::Wal)) => (&["slow-fsync"], "its WAL"),
+        (_, Some(Device::Store)) => (&[], "its store"),
     };
+    let has_cause = |it: &Finding| kinds.contains(&it.kind) || it.problem.contains(words);
     let is_about = |it: &Finding| lasting.members.iter().any(|host| names(it, *host));
 
     ensure!(
-        found.iter().any(|it| kinds.contains(&it.kind) && is_about(it)),
+        found.iter().any(|it| has_cause(it) && is_about(it)),
         "diagnosis-missing",
-        "diagnose does not name {lasting}{}; it finds {found:?}",
-        if is_known { "" } else { ", for which it has no check" }
+        "diagnose does not name {lasting}; it finds {found:?}"
     );
     Ok(())
 }
@@ -158,6 +183,11 @@ fn check_explained(
                 let mut members = faults.iter().filter(can_slow_syncs).flat_map(|it| &it.members);
                 members.any(|host| names(finding, *host))
             }
+            "impaired" => {
+                let mut members = faults.iter().flat_map(|it| &it.members);
+                members.any(|host| names(finding, *host))
+            }
+            DELAY => !absent.is_empty() || faults.iter().any(|it| it.delay_us > 10 * MS),
             "stalled-disk" => faults.iter().any(|it| can_stall(it, finding)),
             "frequent-elections" => elections >= ELECTIONS_FREQUENT,
             "no-leader" | "several-leaders" | "catching-up" | "not-serving" => is_troubled,
@@ -187,7 +217,7 @@ pub fn self_check() {
     };
 
     control("diagnosis-missing", |corrupt| {
-        check_named(&blaming(if corrupt { 2 } else { 1 }), &slow_wal[0], true)
+        check_named(&blaming(if corrupt { 2 } else { 1 }), &slow_wal[0])
     });
     control("diagnosis-wrong", |corrupt| {
         check_explained(&blaming(if corrupt { 2 } else { 1 }), &slow_wal, &[], 1)

@@ -27,10 +27,13 @@ pub(super) fn spawn(run: &Arc<TimedRun>) {
     }
 }
 
-/// Tells the judge of the members whose cores have begun to wait for ever.
+/// Tells the judge of the members' priorities, and of the WALs that have begun to wait for ever.
 pub(super) fn observe_members(world: &World, judge: &mut Judge) {
     for host in world.hosts() {
-        if let Some(at_us) = world.member_process(host).and_then(|it| it.take_core_hang_us()) {
+        let Some(process) = world.member_process(host) else { continue };
+        judge.on_priority(host, world.plan.leader_priority(process.number));
+
+        if let Some(at_us) = process.take_core_hang_us() {
             judge.on_absence(at_us, host, Absence::Hung);
         }
     }
@@ -84,7 +87,7 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
         if !judge.was_present(host, at_us, at_us) {
             return;
         }
-        judge.on_single_event();
+        judge.on_single_event(at_us);
     }
     world.recorder.note(|| format!("{host} gets the fault {} for {for_us} us", fault.name()));
     let counted = if fault == Fault::RollingRestart { Fault::Stop } else { fault };
@@ -100,7 +103,7 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
             world.sleep_us(for_us).await;
             process.resume();
             if !process.is_dead() {
-                lock(&run.judge).on_return(run.now_us(), host);
+                lock(&run.judge).on_thaw(run.now_us(), host);
             }
             return;
         }
@@ -149,8 +152,11 @@ fn is_stalled(run: &TimedRun, host: usize) -> bool {
 
 fn check_start(run: &TimedRun, host: usize, took_us: u64) -> Checked {
     let plan = &run.world.plan;
+
+    // The tick is for the start's own work.
+    let limit_us = plan.request_timeout_us() + plan.election_us() + plan.tick_us;
     ensure!(
-        took_us <= plan.request_timeout_us() + plan.election_us() || is_stalled(run, host),
+        took_us <= limit_us || is_stalled(run, host),
         "slow-request",
         "member {host} still accepts no clients {} after its start",
         millis(took_us)

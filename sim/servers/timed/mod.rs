@@ -1,13 +1,14 @@
 //! A timed run of whole servers, as `quorate_dst::timed` describes it.
 //!
-//! `faults` injects the faults. `requests`, `watches`, `leases`, `locks` and `tokens` are the clients.
-//! `readiness` and `diagnosis` check what an operator is told meanwhile.
+//! `faults` injects the faults. `requests`, `watches`, `leases`, `locks`, `tokens` and `redirects` are the
+//! clients. `readiness` and `diagnosis` check what an operator is told meanwhile.
 
 mod diagnosis;
 mod faults;
 mod leases;
 mod locks;
 mod readiness;
+mod redirects;
 mod requests;
 mod tokens;
 mod watches;
@@ -47,6 +48,7 @@ struct TimedRun {
 pub fn self_check() {
     diagnosis::self_check();
     readiness::self_check();
+    redirects::self_check();
 }
 
 /// In this tier, each timer takes at least a millisecond.
@@ -89,6 +91,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     }
     tasks::spawn(leases::abandon(run.clone()));
     tasks::spawn(locks::pass_on(run.clone()));
+    tasks::spawn(redirects::spread(run.clone()));
     faults::spawn(&run);
 
     while world.recorder.now_us() < world.plan.chaos_us && !world.recorder.is_broken() {
@@ -111,8 +114,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     world.quiet.store(true, Relaxed);
 
     diagnosed?;
-    readiness::check(&run)?;
-    lock(&run.judge).check_masking()
+    readiness::check(&run)
 }
 
 impl TimedRun {
@@ -157,7 +159,10 @@ impl TimedRun {
     }
 
     fn channel(&self, host: usize) -> Channel {
-        let channel = self.client.channel(host);
+        self.in_keyspace(self.client.channel(host))
+    }
+
+    fn in_keyspace(&self, channel: Channel) -> Channel {
         match self.keyspace.group {
             GroupId::ROOT => channel,
             _ => channel.within(&self.keyspace.name),

@@ -1,6 +1,6 @@
 //! Checks that `/readyz` is true of what a member's clients get.
 //!
-//! It must succeed, and end, as soon as a read must. It must not succeed all the while that the member
+//! It must succeed, and end, as soon as a read must, unless the writes may be stuck. It must not succeed all the while that the member
 //! serves no write, or no read.
 
 use super::TimedRun;
@@ -13,13 +13,15 @@ use crate::servers::{direct, gateway, tasks};
 use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Demand, Request, RequestEnd, Unmasked, millis};
+use quorate_dst::timed::{Demand, LastingFault, Request, RequestEnd, millis};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tonic::body::Body;
 
 /// A broken connection can lose a single write of a member that is ready.
 const FAILURES_IN_A_ROW: usize = 4;
+/// The election timeouts after which a member takes its writes for stuck.
+const STUCK_ELECTIONS: u64 = 3;
 
 /// Whether each request that began at some time has succeeded.
 type Outcomes = BTreeMap<u64, bool>;
@@ -83,46 +85,60 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
     let probe = run.request("/readyz", host, &[], began_us);
     let probe = Request { group: GroupId::ROOT, demands: vec![Demand::Read], end, ..probe };
     run.readiness.add(Kind::Probe, &probe);
-    run.judge(&probe);
+
+    let says = |words| matches!(&probe.end, RequestEnd::Failed(text) if text.contains(words));
+    let is_own_disk = |it: &LastingFault| it.affects(host) && it.device().is_some();
+    let has_bad_disk = lock(&run.judge).faults.0.iter().any(is_own_disk);
+    if says("writes do not advance") {
+        // That is right only if a write may have taken so long.
+        let began_us = began_us.saturating_sub(STUCK_ELECTIONS * world.plan.election_us());
+        let (demands, end) = (vec![Demand::Write], RequestEnd::Unanswered);
+        let write = Request { demands, began_us, end, ..probe };
+        world.recorder.check(lock(&run.judge).check_wait(&write));
+    } else if says("etcdserver: no leader") {
+        // That is right only if a read may have taken as long as the member waits for a leader.
+        let began_us = probe.ended_us.saturating_sub(world.plan.election_us() / 2);
+        let read = Request { began_us, end: RequestEnd::Unanswered, ..probe };
+        world.recorder.check(lock(&run.judge).check_wait(&read));
+    } else if !(has_bad_disk && says("disk does not keep up")) {
+        run.judge(&probe);
+    }
 }
 
 pub(super) fn check(run: &TimedRun) -> Checked {
-    let (record, mut judge) = (lock(&run.readiness.0), lock(&run.judge));
-    let has_bad_disk = judge.faults.0.iter().any(|it| it.device().is_some());
+    let record = lock(&run.readiness.0);
+    let notice_us = (STUCK_ELECTIONS + 1) * run.world.plan.election_us();
 
     for (&(host, kind), outcomes) in record.iter().filter(|((_, kind), _)| *kind != Kind::Probe) {
         let Some(probes) = record.get(&(host, Kind::Probe)) else { continue };
-        let checked = check_member((host, kind), outcomes, probes, has_bad_disk);
-        match has_bad_disk {
-            true => judge.defer(Unmasked::Readiness, checked),
-            false => checked?,
-        }
+        check_member((host, kind), outcomes, probes, notice_us)?;
     }
     Ok(())
 }
 
+/// The member has `notice_us` to notice that its writes are stuck. A read fails the probe itself.
 fn check_member(
     (host, kind): (usize, Kind),
     outcomes: &Outcomes,
     probes: &Outcomes,
-    has_bad_disk: bool,
+    notice_us: u64,
 ) -> Checked {
     let outcomes = Vec::from_iter(outcomes);
     let outages = outcomes.split(|(_, is_served)| **is_served);
 
     for failures in outages.filter(|it| it.len() >= FAILURES_IN_A_ROW) {
         let (from_us, until_us) = (*failures[0].0, *failures[failures.len() - 1].0);
-        let answers =
-            Vec::from_iter(probes.range(from_us..until_us).map(|(_, is_ready)| *is_ready));
+        let noticed_us = if kind == Kind::Write { from_us + notice_us } else { from_us };
+        let answers = Vec::from_iter(probes.range(from_us..until_us));
+        let late = answers.iter().filter(|(at_us, _)| **at_us >= noticed_us).count();
         ensure!(
-            answers.len() < FAILURES_IN_A_ROW || answers.contains(&false),
+            late < FAILURES_IN_A_ROW || answers.iter().any(|(_, is_ready)| !**is_ready),
             "readyz-wrong",
             "member {host} served no {kind:?} that began from {} to {}, but all {} of its answers to \
-             /readyz were positive{}",
+             /readyz were positive",
             millis(from_us),
             millis(until_us),
-            answers.len(),
-            if has_bad_disk { ", while a disk was stalled" } else { "" }
+            answers.len()
         );
     }
     Ok(())
@@ -132,6 +148,6 @@ pub fn self_check() {
     control("readyz-wrong", |corrupt| {
         let failures = (0..10).map(|second| (second * SECOND, false)).collect();
         let probes = (0..10).map(|second| (second * SECOND, corrupt || second == 0)).collect();
-        check_member((0, Kind::Write), &failures, &probes, false)
+        check_member((0, Kind::Write), &failures, &probes, 4 * SECOND)
     });
 }

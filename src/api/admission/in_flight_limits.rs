@@ -5,6 +5,7 @@
 //! per-connection allowance. Other connections are served as usual. A client can open many
 //! connections, so the allowance shrinks when the thread has twice its limit.
 
+use super::attempts::Attempts;
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
@@ -52,12 +53,14 @@ pub struct ConnectionLoad {
     /// Indexed by `Buffer`.
     bytes: [AtomicU64; 4],
     hashing: Semaphore,
+    attempts: Attempts,
 }
 
 impl Default for ConnectionLoad {
     fn default() -> ConnectionLoad {
         let hashing = Semaphore::new(HASHING_MAX);
-        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing }
+        let attempts = Attempts::default();
+        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing, attempts }
     }
 }
 
@@ -132,6 +135,11 @@ impl InFlight {
 
     fn charge(&self) -> &Charge {
         &self.0.0
+    }
+
+    /// Returns the calls that the request's connection has recently had refused.
+    pub(super) fn attempts(&self) -> &Attempts {
+        &self.charge().load.attempts
     }
 
     /// Counts the request's headers too.

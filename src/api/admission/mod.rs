@@ -1,8 +1,10 @@
 //! The checks that a request must pass before it is served: authentication, deadlines and limits on
 //! requests in flight.
 
+mod attempts;
 pub mod authentication;
 pub(crate) mod in_flight_limits;
 pub mod password;
+pub(crate) mod redirect;
 pub(crate) mod require_leader;
 pub mod tokens;

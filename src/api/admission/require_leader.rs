@@ -1,7 +1,8 @@
 //! The `hasleader` header, with which a client asks to fail instead of waiting for a leader.
 
-use crate::member::NodeHandle;
+use crate::member::{NodeHandle, Outage};
 use quorate_engine::io::biased_select;
+use quorate_engine::runtime::DiskFile;
 use quorate_etcd_api::grpc::headers;
 use std::future::Future;
 use std::pin::Pin;
@@ -16,6 +17,12 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Returns whether the client asked to fail with "no leader" instead of waiting for a leader.
 pub(crate) fn needs_leader(headers: &http::HeaderMap) -> bool {
     headers::first(headers, "hasleader").is_some_and(|value| value == "true")
+}
+
+/// Returns whether the request comes from etcd's Go client, which alone states its release.
+pub(super) fn is_go_client(headers: &http::HeaderMap) -> bool {
+    let version = headers::first(headers, "client-api-version");
+    version.is_some_and(|it| it.as_bytes().first().is_some_and(u8::is_ascii_digit))
 }
 
 /// Returns whether the request requires a leader, and the keyspace has had none since this member
@@ -59,7 +66,7 @@ pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     Box::pin(async move { node.leader_lost().await })
 }
 
-/// Like `leader_lost`, but also resolves once a full disk has stopped this member from replicating,
+/// Like `leader_lost`, but also resolves once a full or hung disk stops this member from replicating,
 /// or the keyspace has stopped following its source. A watch would otherwise stay open without events,
 /// and its client would never try another member.
 pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
@@ -67,12 +74,22 @@ pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> Lead
         return Box::pin(std::future::pending());
     }
     let node = node.clone();
+    let opened = node.now();
+    let can_move = is_go_client(headers);
     Box::pin(async move {
+        // A hung disk soon blocks the member. A client that returns all the same is served until then.
+        let has_hung = |file| {
+            let stalled_for = node.disk_stalled_for(file).unwrap_or_default();
+            (node.request_timeout()..node.now().since(opened)).contains(&stalled_for)
+        };
+        let has_bad_disk =
+            || node.outage() == Some(Outage::Disk) || DiskFile::ALL.into_iter().any(has_hung);
+
         let left_behind = async {
             let has_stopped =
                 || node.view().source().is_some_and(|migration| !migration.is_active());
             while !node.disk_report().is_left_behind {
-                if node.has_source() && has_stopped() {
+                if node.has_source() && has_stopped() || !can_move && has_bad_disk() {
                     return;
                 }
                 node.sleep_until(node.now() + STALL_POLL_INTERVAL).await;

@@ -238,12 +238,14 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
             ("not-serving", format!("cannot serve linearizable reads{place}{links}"))
         }
         None => {
-            // A peer without a leader, or with another member list, has a finding of its own.
+            // A peer with another member list has a finding of its own, and so has one that lacks
+            // the cluster's leader.
+            let is_in_step = |it: &Member<'_>| it.is_led() || !cluster.has_leader();
             let is_sound = |id: &u64| {
-                cluster.find(*id).is_none_or(|peer| peer.is_led() && !peer.omits(member))
+                cluster.find(*id).is_none_or(|peer| is_in_step(peer) && !peer.omits(member))
             };
             let peers = cluster.names(missing.into_iter().filter(is_sound));
-            if !peers.is_empty() && member.is_led() {
+            if !peers.is_empty() && is_in_step(member) {
                 found.add(
                     "peer-disconnected",
                     format!("{label} is not connected to {peers}"),

@@ -37,6 +37,8 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         space(member, found);
         uncompressed_size(member, found);
         stalls(member, found);
+        impairments(member, found);
+        recurring_delays(cluster, member, found);
         fsync(member, found);
         notes(member, found);
     }
@@ -240,25 +242,48 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
     }
 }
 
+fn impairments(member: &Member<'_>, found: &mut Diagnosis) {
+    for impaired in member.report.series("quorate_impaired").filter(|it| it.value > 0.0) {
+        let (cause, remedy) = match impaired.label("cause") {
+            "cpu" => ("it waits for the CPU", "check its CPU limit and the machine's other load"),
+            "links" => ("its links to the peers delay or lose messages", "check its network"),
+            "store" => ("the disk of its store is slow", "check that disk and its other users"),
+            _ => ("the disk of its WAL is slow", "check that disk and its other users"),
+        };
+
+        found.add(
+            "impaired",
+            format!("{} is clearly slower than another member: {cause}", member.label),
+            format!("{remedy}. The cluster works around it, but could not hide a second fault"),
+        );
+    }
+}
+
+/// These are only notes, because the cluster may merely be busy.
+fn recurring_delays(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
+    for delay in member.report.series("quorate_recurring_delay") {
+        let peer = cluster.name(delay.id("peer"));
+        let what = match delay.label("cause") {
+            "cpu" => "waited for the CPU".to_string(),
+            "store" => "waited for the disk of its store".to_string(),
+            "wal" => "waited for the disk of its WAL".to_string(),
+            "links" => format!("waited for messages from {peer}"),
+            _ => format!("lost its connection to {peer}"),
+        };
+        found.notes.push(format!("{} has repeatedly {what}", member.label));
+    }
+}
+
 fn stalls(member: &Member<'_>, found: &mut Diagnosis) {
     for stall in member.report.series("quorate_disk_stalled_seconds").filter(|it| it.value > 0.0) {
         let file = if stall.label("file") == "wal" { "WAL" } else { "store" };
-        let first = match member.leads && !member.peers.is_empty() && file == "store" {
-            true => {
-                "this member leads, so all writes may stop: run `quorate ctl move-leader`, and "
-            }
-            false => "",
-        };
-
         found.add(
             "stalled-disk",
             format!(
                 "{} has a stalled disk: an operation on its {file} has not returned for {:.0} s",
                 member.label, stall.value
             ),
-            format!(
-                "{first}check the disk and the kernel's log. The member resumes when the disk does"
-            ),
+            "check the disk and the kernel's log. The member resumes when the disk does",
         );
     }
 }
@@ -278,16 +303,10 @@ fn fsync(member: &Member<'_>, found: &mut Diagnosis) {
             .map(|p99| format!("WAL fsync p99 since it started is up to {:.0} ms", p99 * 1e3)),
     };
     if let Some(evidence) = evidence {
-        let first = match member.leads && !member.peers.is_empty() {
-            true => {
-                "this member leads, so all writes are slow: run `quorate ctl move-leader`, and "
-            }
-            false => "",
-        };
         found.add(
             "slow-fsync",
             format!("{} has a slow disk: {evidence}", member.label),
-            format!("{first}put the member's data directory or --wal-dir on a dedicated SSD"),
+            "put the member's data directory or --wal-dir on a dedicated SSD",
         );
     }
 }

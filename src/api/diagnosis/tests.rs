@@ -150,7 +150,7 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
     (
         "The network is partitioned",
         |all| all.iter_mut().for_each(|it| (it.leader, it.connected) = (0, Vec::new())),
-        "no-leader",
+        "no-leader peer-disconnected",
         "peer URLs",
     ),
     (
@@ -209,13 +209,19 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "A disk becomes slow",
         |all| all[1].export("quorate_disk_recent_fsyncs 90\nquorate_disk_recent_slow_fsyncs 9"),
         "slow-fsync",
-        "move-leader",
+        "dedicated SSD",
     ),
     (
         "A disk becomes slow",
         |all| all[1].export("quorate_disk_stalled_seconds{file=\"store\"} 12.2"),
         "stalled-disk",
-        "its store has not returned for 12 s\",\"remedy\":\"this member leads",
+        "its store has not returned for 12 s",
+    ),
+    (
+        "One member is slower than the others",
+        |all| all[1].export("quorate_impaired{cause=\"cpu\"} 1\nquorate_impaired{cause=\"wal\"} 0"),
+        "impaired",
+        "it waits for the CPU",
     ),
     (
         "A disk becomes slow",

@@ -2,15 +2,16 @@
 
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
-use super::stream_end::{Ending, end_on};
+use super::stream_end::{Ending, either, end_on, ending_with};
 use super::{Front, Services, deadline};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
+use crate::api::admission::redirect::{Route, can_redirect};
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
-use crate::api::rpc_table::{self, Access, RPCS};
+use crate::api::rpc_table::{self, Access, Kind, RPCS};
 use crate::api::{errors, gateway};
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
@@ -281,14 +282,29 @@ impl Front {
             request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
         forwarding::write_origin_headers(request.headers_mut(), name, via);
 
-        let ending = self.end_of_forwarded_call(request.uri().path(), is_rpc);
+        let route = Route { node: self.0.node.clone(), host: Some(host_id) };
+        let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
+        let may_leave = rpc.filter(|rpc| is_rpc && can_redirect(rpc, request.headers()));
+        let stream = may_leave.filter(|rpc| rpc.kind == Kind::BidiStream);
+        let outage = stream.map(|rpc| route.clone().stream_must_move(rpc));
+
+        let ending = either(self.end_of_forwarded_call(request.uri().path(), is_rpc), outage);
         let timeout = headers::timeout(request.headers());
         let expiry = timeout.map(|timeout| self.0.node.sleep_until(self.0.node.now() + timeout));
         let channel = relay.to(&self.0.node, host_id);
 
+        let response = async move {
+            if let Some(rpc) = may_leave.filter(|_| route.outage().is_some()) {
+                match route.admit(rpc, request, &in_flight).await {
+                    Ok(admitted) => request = admitted,
+                    Err(status) => return status.into_http(),
+                }
+            }
+            forwarding::forward(channel, request, is_rpc, in_flight).await
+        };
+
         // The host enforces the client's deadline too, but it may be unreachable.
         let response = async move {
-            let response = forwarding::forward(channel, request, is_rpc, in_flight);
             let Some(expiry) = expiry else { return response.await };
             biased_select! {
                 () = expiry => refusal(is_rpc, &deadline::exceeded()),
@@ -307,7 +323,7 @@ impl Front {
         let index = if is_grpc { rpc_table::find(path) } else { gateway::rpc_of(path) };
         let rpc = &RPCS[index?];
         if rpc.is_subscription() {
-            return Some(Ending { when: self.0.node.stream_must_end(), error: ApiError::Stopped });
+            return Some(ending_with(ApiError::Stopped, self.0.node.stream_must_end()));
         }
         if !rpc.is_open_ended() {
             return None;
@@ -316,7 +332,7 @@ impl Front {
         // The host deletes a waiter's key when it notices the end of the call, which nobody confirms.
         let error = if rpc.waits_for_turn() { ApiError::Timeout } else { ApiError::Stopped };
         let node = self.0.node.clone();
-        Some(Ending { when: Box::pin(async move { node.calls_overdue().await }), error })
+        Some(ending_with(error, async move { node.calls_overdue().await }))
     }
 
     fn handle_locally<B>(

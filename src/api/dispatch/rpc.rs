@@ -1,10 +1,11 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
 use super::response::{Call, ResponseFuture};
-use super::stream_end::{Ending, end_on};
+use super::stream_end::{either, end_on, ending_with};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::admission::redirect::{Route, can_redirect};
 use crate::api::admission::require_leader::{first_leader, needs_leader};
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::dispatch::deadline::Deadline;
@@ -60,8 +61,15 @@ impl Front {
         let lacks_leader = !services.node.has_leader() && needs_leader(request.headers());
         let must_wait =
             |rpc: usize| lacks_leader || !services.node.is_current() && RPCS[rpc].needs_state();
+        let may_leave = |rpc: &usize| can_redirect(&RPCS[*rpc], request.headers());
+        let stream_that_may_leave =
+            found.filter(|rpc| RPCS[*rpc].kind == rpc_table::Kind::BidiStream).filter(may_leave);
+
         let mut inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
+            Some(rpc) if services.node.outage().is_some() && may_leave(&rpc) => {
+                Box::pin(services.clone().redirect_or_call(rpc, request, in_flight.clone()))
+            }
             Some(rpc) if must_wait(rpc) => {
                 Box::pin(services.clone().call_when_current(rpc, request, in_flight.clone()))
             }
@@ -75,8 +83,11 @@ impl Front {
             },
         };
 
-        if found.is_some_and(|rpc| RPCS[rpc].is_subscription()) {
-            let ending = Ending { when: services.node.stream_must_end(), error: ApiError::Stopped };
+        let subscription = found.filter(|rpc| RPCS[*rpc].is_subscription());
+        let stop =
+            subscription.map(|_| ending_with(ApiError::Stopped, services.node.stream_must_end()));
+        let outage = stream_that_may_leave.map(|rpc| services.route().stream_must_move(&RPCS[rpc]));
+        if let Some(ending) = either(stop, outage) {
             inner = Box::pin(end_on(ending, true, inner));
         }
 
@@ -85,6 +96,28 @@ impl Front {
 }
 
 impl Services {
+    fn route(&self) -> Route {
+        Route { node: self.node.clone(), host: None }
+    }
+
+    async fn redirect_or_call(
+        self: Arc<Services>,
+        rpc: usize,
+        request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
+    ) -> http::Response<TonicBody> {
+        // Repeated attempts are recognised by their connection.
+        let admitted = match &in_flight {
+            Some(in_flight) => self.route().admit(&RPCS[rpc], request, in_flight).await,
+            None => Ok(request),
+        };
+
+        match admitted {
+            Ok(request) => self.call_when_current(rpc, request, in_flight).await,
+            Err(status) => status.into_http(),
+        }
+    }
+
     /// Runs `admit` and `authenticate_and_call` once this member has caught up, because both depend
     /// on the applied state. Also refuses a request that requires a leader while there is none.
     async fn call_when_current(

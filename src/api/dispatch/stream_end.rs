@@ -1,4 +1,4 @@
-//! Ends an open-ended call with an error in its client's protocol when its member stops.
+//! Ends an open-ended call with an error in its client's protocol when its member stops, or has an outage.
 
 use crate::api::admission::in_flight_limits::PartialMessage;
 use crate::api::gateway;
@@ -13,10 +13,30 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// When a call is ended, and what its client is told.
-pub(super) struct Ending {
-    pub when: BoxFuture<()>,
-    pub error: ApiError,
+/// Resolves when a call is to end, with what its client is told.
+pub(super) type Ending = BoxFuture<Status>;
+
+pub(super) fn ending_with(
+    error: ApiError,
+    when: impl Future<Output = ()> + Send + 'static,
+) -> Ending {
+    Box::pin(async move {
+        when.await;
+        error.into()
+    })
+}
+
+/// Returns the ending that comes first.
+pub(super) fn either(first: Option<Ending>, second: Option<Ending>) -> Option<Ending> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(Box::pin(async move {
+            biased_select! {
+                status = first => status,
+                status = second => status,
+            }
+        })),
+        (first, second) => first.or(second),
+    }
 }
 
 /// Returns `response`, but ends it once the ending is due and it has nothing more to send.
@@ -27,7 +47,7 @@ pub(super) async fn end_on(
 ) -> Response<Body> {
     let response = biased_select! {
         response = response => response,
-        () = &mut ending.when => return refusal(is_grpc, &ending.error.into()),
+        status = &mut ending => return refusal(is_grpc, &status),
     };
 
     let position = if is_grpc {
@@ -103,11 +123,10 @@ impl http_body::Body for EndingBody {
         if self.position.is_in_message() {
             return Poll::Pending;
         }
-        ready!(self.ending.when.as_mut().poll(cx));
+        let status = ready!(self.ending.as_mut().poll(cx));
 
         // An empty body is never pending, so the ending is not polled again.
         self.body = Body::empty();
-        let status = self.ending.error.clone().into();
         Poll::Ready(Some(self.position.last_frame(&status)))
     }
 
@@ -142,7 +161,7 @@ mod tests {
     fn a_stream_ends_only_between_messages() {
         let (chunks, receiver) = mpsc::unbounded_channel();
         let response = async { Response::new(Body::new(Chunks(receiver))) };
-        let ending = Ending { when: Box::pin(async {}), error: ApiError::Stopped };
+        let ending = ending_with(ApiError::Stopped, async {});
         let mut body = end_on(ending, true, response).now_or_never().unwrap().into_body();
         let mut poll = || Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop()));
 

@@ -4,6 +4,7 @@ use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
 use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
+use quorate_engine::types::health::{Resource, Symptom, Verdicts};
 use quorate_kv::types::NodeId;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -45,6 +46,30 @@ pub(crate) fn write_disk_stalls(
     for file in DiskFile::ALL {
         let seconds = stalled_for(file).unwrap_or_default().as_secs_f64();
         page.value(name, &[("file", file.label())], seconds);
+    }
+}
+
+pub(crate) fn write_verdicts(page: &mut Page, verdicts: &Verdicts) {
+    let name = "quorate_impaired";
+    let help = "Whether this member is clearly slower than another, by the cause.";
+    page.family(name, Type::Gauge, help);
+
+    for cause in Resource::ALL {
+        page.value(name, &[("cause", cause.label())], u8::from(verdicts.impairment == Some(cause)));
+    }
+
+    let name = "quorate_recurring_delay";
+    let help = "Present for each kind of delay that this member has had more than once in the last 15 \
+                election timeouts.";
+    page.family(name, Type::Gauge, help);
+
+    for symptom in &verdicts.recurring {
+        let (cause, peer) = match symptom {
+            Symptom::Wait(resource) => (resource.label(), String::new()),
+            Symptom::LateMessage(peer) => (Resource::Links.label(), peer.to_string()),
+            Symptom::ClosedConnection(peer) => ("connection", peer.to_string()),
+        };
+        page.value(name, &[("cause", cause), ("peer", &peer)], 1);
     }
 }
 

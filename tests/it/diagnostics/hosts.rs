@@ -80,7 +80,8 @@ fn a_slow_disk_a_failed_fsync_and_a_partition() {
 
         scene.restart_with_fault(1, "fdatasync", "error=EIO:when=12");
         scene.member(1).wait_until_serving();
-        (0..15).for_each(|_| scene.ctl(0, "put k v"));
+        // strace counts for each thread, and three of them share the WAL.
+        (0..36).for_each(|_| scene.ctl(0, "put k v"));
         assert!(!scene.member(1).wait_for_exit(WAIT_TIMEOUT).success());
         scene.expect(&[0, 2], "unreachable").says("its log output says why");
         scene.member(1).wait_for_log(&["Input/output error"]);
@@ -98,29 +99,27 @@ fn a_slow_disk_a_failed_fsync_and_a_partition() {
 
 #[requires(strace)]
 #[test]
-fn a_hung_disk_is_named_and_fails_the_health_checks() {
+fn a_member_with_a_hung_disk_is_named_and_goes_on_serving() {
     let mut scene = Scene::start("diagnose-hung", false);
     scene.restart_with_fault(0, "fdatasync", "delay_enter=120s:when=30");
     scene.member(0).wait_until_serving();
     let _tracer = Tracer::of(scene.member(0));
 
-    // Only the WAL's thread syncs that often.
-    (0..45).for_each(|_| scene.ctl(1, "put k v"));
+    // Only the three threads that share the WAL sync that often.
+    (0..90).for_each(|_| scene.ctl(1, "put k v"));
     scene.member(0).wait_for_log(&["a disk has stalled", "wal"]);
+    scene.member(0).wait_for_log(&["this member is impaired"]);
 
     let client = scene.member(0).client();
-    let checks = ["/readyz", "/health"].map(|path| {
-        let client = client.clone();
-        std::thread::spawn(move || http_get(&client, path).expect("an answer"))
-    });
-    scene
-        .expect(&[], "stalled-disk not-serving? several-leaders?")
-        .says(&format!("{client} has a stalled disk: an operation on its WAL"));
+    let verdict = scene.expect(&[], "stalled-disk");
+    verdict.says(&format!("{client} has a stalled disk: an operation on its WAL"));
+    verdict.says(&format!("{client} is clearly slower than another member"));
 
-    for check in checks {
-        let (status, text) = check.join().expect("the check ends");
-        assert_eq!(status, 503, "{text}");
-        assert!(text.contains("the disk of this member's wal has stalled"), "{text}");
+    scene.ctl(0, "put k w");
+    scene.ctl(0, "get k");
+    for path in ["/readyz", "/livez", "/health"] {
+        let (status, text) = http_get(&client, path).expect("an answer");
+        assert_eq!(status, 200, "{path}: {text}");
     }
 }
 

@@ -13,8 +13,8 @@ pub const FLAGS: [&str; 4] = [
     "--strict-reconfig-check=false",
 ];
 pub const ROOT: &str = "--user=root:secret";
-/// This finding depends on the test machine's disk.
-pub const IGNORED: &str = "slow-fsync";
+/// These findings depend on the test machine's disk and load.
+pub const IGNORED: &str = "slow-fsync impaired";
 /// Advice that can lose data, and causes that a client cannot establish.
 const UNSAFE: [&str; 7] =
     ["majority.md", "force-new", "salvage", "backup", "--now", "crash", "stopped member"];
@@ -36,7 +36,8 @@ impl Verdict {
         let texts = |it: &Value| {
             ["kind", "problem", "remedy"].map(|key| it[key].as_str().expect("text").to_string())
         };
-        let problems = problems.iter().filter(|it| it["kind"] != IGNORED).map(texts).collect();
+        let counts = |it: &&Value| IGNORED.split(' ').all(|kind| it["kind"] != kind);
+        let problems = problems.iter().filter(counts).map(texts).collect();
         Verdict { problems, output: ran.stdout }
     }
 

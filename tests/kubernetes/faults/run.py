@@ -34,7 +34,7 @@ def diagnose(kinds: set[str], text: str = "") -> None:
         assert not any(it in output for it in ("majority.md", "salvage", "backup")), f"needless advice: {output}"
         report = json.loads(output)
         # Loop devices can be slow.
-        problems = [it for it in report["problems"] if it["kind"] != "slow-fsync"]
+        problems = [it for it in report["problems"] if it["kind"] not in ("slow-fsync", "impaired")]
         if {it["kind"] for it in problems} != kinds or text not in output:
             raise OSError(output)
         lines = [it["problem"] for it in problems] + [it for it in report["notes"] if text and text in it]

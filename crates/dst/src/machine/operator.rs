@@ -186,9 +186,7 @@ impl World<User<'_>> {
         _ = if is_previous { previous.insert(m) } else { previous.remove(&m) };
         self.note(|| format!("{m} is given the {} binary", name[usize::from(is_previous)]));
         self.report.count(if is_previous { "rollbacks" } else { "upgrades" }, 1);
-        if self.is_judging_time() {
-            self.judge().on_single_event();
-        }
+        self.time_single_event();
         self.power_off(m);
         self.schedule_restart(m, self.now_us + down_us);
     }

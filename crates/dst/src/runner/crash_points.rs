@@ -132,9 +132,7 @@ pub fn fill_coverage_gaps(scheduler: &Scheduler, budget: Duration) {
             let mut outcome = (scheduler.tier.run)(&job);
             runs.fetch_add(1, Ordering::Relaxed);
             crash_points::merge(&mut lock(&scheduler.totals).pairs, &outcome.pairs);
-            if let Some(violation) = outcome.violation.take()
-                && !scheduler.meets_finding(&job, &violation)
-            {
+            if let Some(violation) = outcome.violation.take() {
                 lock(&scheduler.totals).failures.push((job.seed.clone(), Class::of(&violation)));
                 failure::print(scheduler.tier, &job, &outcome, &violation);
             }

@@ -87,9 +87,6 @@ pub fn describe(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation
 pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
     let (seed, plan) = (&job.seed, (tier.plan)(job).unwrap_or_default());
     println!("{}\n  plan: {plan}", describe(tier, job, outcome, violation));
-    if let Some(finding) = tier.findings.iter().find(|open| open.explains(violation)) {
-        println!("  known: this is the open finding {}, which fails only a replay", finding.name);
-    }
     match tier.has_tapes {
         true => println!("  timeline: run the replay command below with QUORATE_TRACE=seed.html"),
         false => println!("  event log: run the replay command below with QUORATE_TRACE=seed.txt"),

@@ -13,7 +13,6 @@ pub(crate) mod args;
 mod crash_points;
 mod determinism;
 pub(crate) mod failure;
-mod findings;
 pub mod scheduler;
 pub(crate) mod shrink;
 pub(crate) mod source;
@@ -27,7 +26,6 @@ use crate::kit::invariants::install_panic_hook;
 use crate::search::Space;
 use args::{Args, Mode};
 pub use args::{SEARCH_SEED, Seeds};
-pub use findings::Finding;
 use scheduler::Scheduler;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -50,7 +48,6 @@ pub struct Tier<'a> {
     pub share: u32,
     /// Whether it runs in `World`, which has tapes and crash points.
     pub has_tapes: bool,
-    pub findings: &'a [Finding],
 }
 
 /// Time limit for the extra runs that close gaps in crash coverage. Each crashes a member at a kind
@@ -143,9 +140,6 @@ fn run_tiers(
         scheduler.source.end()?.inspect(|line| println!("{line}"));
         reached.extend(lock(&scheduler.totals).probes.keys());
 
-        if args.seeds.is_none() && !args.child {
-            failed += scheduler.count_missing_findings();
-        }
         passed += scheduler.passed();
         failed += scheduler.failed();
     }

@@ -10,7 +10,7 @@ use crate::faults::crash_points;
 use crate::job::{Job, Outcome};
 use crate::kit::raft::{Checked, Violation};
 use crate::kit::tape::Tape;
-use crate::plan::{Seed, variation};
+use crate::plan::Seed;
 use crate::runner::lock;
 use crate::{ensure, rule};
 use rustix::time::{ClockId, clock_gettime};
@@ -129,22 +129,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Reports the run if an open finding explains its violation, and returns whether one does.
-    pub(super) fn meets_finding(&self, job: &Job, violation: &Violation) -> bool {
-        let Some(finding) = self.tier.findings.iter().find(|open| open.explains(violation)) else {
-            return false;
-        };
-        let (seed, name) = (&job.seed, finding.name);
-        println!("seed {seed} meets the open finding {name}; QUORATE_SEED={seed} shows how");
-        lock(&self.totals).findings.entry(finding.name).or_default().push(job.seed.clone());
-        true
-    }
-
     pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
         let mut violation = outcome.violation.take();
-        // A replay of one seed shows the whole report.
-        violation.take_if(|found| !job.verbose && self.meets_finding(job, found));
-
         let failed = violation.is_some();
         let failures_before = {
             let mut totals = lock(&self.totals);
@@ -190,30 +176,6 @@ impl<'a> Scheduler<'a> {
         }
         let Some(violation) = violation else { return };
         failure::print(self.tier, job, &outcome, &violation);
-    }
-
-    /// Replays the open findings that no run has met. Returns how many no longer occur.
-    pub fn count_missing_findings(&self) -> usize {
-        let (met, mut missing) = (&lock(&self.totals).findings, 0);
-        for finding in self.tier.findings.iter().filter(|finding| !met.contains_key(finding.name)) {
-            let Some(seed) = finding.seed else { continue };
-            let seed = variation::parse(seed).expect("a finding has a valid seed");
-            println!(
-                "open finding {}: {}",
-                finding.name,
-                failure::replay_command(self.tier, &seed)
-            );
-            if !(self.tier.run)(&Job::new(seed))
-                .violation
-                .is_some_and(|found| finding.explains(&found))
-            {
-                println!(
-                    "  does not occur. Remove it if it is fixed, or record a seed from a longer search"
-                );
-                missing += 1;
-            }
-        }
-        missing
     }
 
     /// Counts a requested file that could not be written as a failure.
@@ -277,10 +239,6 @@ impl<'a> Scheduler<'a> {
                 totals.counts.iter().map(|(what, n)| format!("{n} {what}")).collect();
             println!("checked: {}", counts.join(", "));
             println!("{}", crash_points::report(&totals.pairs));
-        }
-        for (name, seeds) in &totals.findings {
-            let replay = failure::replay_command(self.tier, &seeds[0]);
-            println!("open finding {name} in {} runs: {replay}", seeds.len());
         }
         let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
         for (seed, class) in &totals.failures {

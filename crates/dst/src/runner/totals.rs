@@ -46,8 +46,6 @@ pub struct Totals {
     slowest: (Duration, Seed),
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
-    /// The runs that have met each open finding.
-    pub findings: BTreeMap<&'static str, Vec<Seed>>,
     /// Number of requested traces and tapes that could not be written.
     pub unwritten_files: usize,
 

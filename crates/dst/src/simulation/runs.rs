@@ -37,7 +37,6 @@ fn with_tier<T>(spec: &Spec, run: impl FnOnce(&[Tier]) -> T) -> T {
         seeds: spec.seeds.clone(),
         share: 1,
         has_tapes: true,
-        findings: &[],
         space: Space::of(&shape.faults),
     }])
 }

@@ -1,9 +1,9 @@
 //! Judges why, how often and how fast each group changes its leader.
 
-use super::judge::Tenure;
+use super::judge::{Away, Tenure};
 use super::paths::{Paths, Standard};
 use super::requests::FORMING_ELECTIONS;
-use super::{Absence, Demand, Judge, NEVER_US, Unmasked, millis};
+use super::{Absence, Demand, Judge, NEVER_US, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -24,10 +24,12 @@ impl Judge {
         group: GroupId,
         leader: Option<(u64, usize)>,
     ) -> Checked {
+        self.won_terms.extend(leader.map(|(term, _)| (group, term)));
+
         let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
         let is_serving = |(term, member): &(u64, usize)| {
             let mut absences = self.absences(*member, now_us, now_us);
-            let is_gone = absences.any(|it| it.how != Absence::Stopping && !it.has_returned);
+            let is_gone = absences.any(|it| !it.how.may_lead() && !it.has_returned);
             !is_gone && latest.is_none_or(|it| it.term <= *term)
         };
         let leader = leader.filter(is_serving);
@@ -62,6 +64,21 @@ impl Judge {
         let has_led = self.tenures[&group].iter().any(|it| it.member == to);
         if is_forming && !has_led && self.elections(group) > 1 {
             *self.late_arrivals.entry(group).or_default() += 1;
+        }
+
+        // While a preferred member is away, the named groups that it has led are spread over the others.
+        let is_missed = |away: &&Away| {
+            let has_led = self.tenures[&group].iter().any(|it| it.member == away.member);
+            let is_third = away.member != to && away.member != tenure.member;
+
+            // Its wait doubles with each loss after the first.
+            let losses = self.absences(away.member, 0, now_us).count();
+            let wait_us = self.timing.healthy_us << losses.saturating_sub(1).min(16);
+            has_led && is_third && now_us < away.until_us + wait_us
+        };
+        let missed_since_us = self.away.iter().rfind(is_missed).map(|away| away.from_us);
+        if group != GroupId::ROOT {
+            self.detours.extend(missed_since_us.map(|since_us| (group, since_us)));
         }
 
         // The successor catches up, is told to campaign, and wins.
@@ -101,8 +118,12 @@ impl Judge {
         Ok(())
     }
 
-    /// Returns the number of leaders that `group` has elected.
-    pub fn elections(&self, group: GroupId) -> u64 {
+    pub fn won_elections(&self, group: GroupId) -> u64 {
+        self.won_terms.iter().filter(|(of, _)| *of == group).count() as u64
+    }
+
+    /// Returns the number of leaders that have served `group`.
+    fn elections(&self, group: GroupId) -> u64 {
         let mut terms =
             Vec::from_iter(self.tenures.get(&group).into_iter().flatten().map(|it| it.term));
         terms.dedup();
@@ -111,7 +132,7 @@ impl Judge {
 
     /// Each trouble may move the leadership away and back. A member in a crash loop gets it back only
     /// until its wait, which doubles, is longer than it stays up.
-    fn check_count(&mut self, now_us: u64, group: GroupId) -> Checked {
+    fn check_count(&self, now_us: u64, group: GroupId) -> Checked {
         let mut troubles = 1 + self.single_events;
         for lasting in self.faults.begun_by(now_us) {
             troubles += 1;
@@ -130,10 +151,11 @@ impl Judge {
 
         let paths = self.paths(Standard::MembersUsed, now_us, now_us);
         let everyone = Paths { present: (0..self.timing.members).collect(), ..paths };
-        let is_sound = everyone.present.iter().all(|it| everyone.can_take_over(*it));
+        let is_sound = everyone.present.iter().all(|it| everyone.is_steady(*it));
 
         let (elections, lasting) = (self.elections(group), self.faults.describe(now_us));
-        let explained = 2 * troubles + self.late_arrivals.get(&group).unwrap_or(&0);
+        let detours = self.detours.iter().filter(|(of, _)| *of == group).count() as u64;
+        let explained = 2 * troubles + detours + self.late_arrivals.get(&group).unwrap_or(&0);
         let check = |cause: &str| {
             ensure!(
                 elections <= explained,
@@ -146,23 +168,23 @@ impl Judge {
         if is_sound {
             return check("although every member that runs is fit to lead");
         }
-        self.defer(
-            Unmasked::Elections,
-            check("because a slow member keeps getting the leadership"),
-        );
+        if self.is_masking_judged {
+            return check("because a slow member keeps getting the leadership");
+        }
         Ok(())
     }
 
     /// Checks that no group has been without a leader for too long. Call it at short intervals.
-    pub fn check_vacancies(&mut self, now_us: u64) -> Checked {
-        let latest = self.tenures.iter().filter_map(|(group, all)| Some((*group, *all.last()?)));
-        let vacated = Vec::from_iter(latest.filter(|(_, tenure)| tenure.until_us < now_us));
-        vacated
-            .into_iter()
-            .try_for_each(|(group, tenure)| self.check_vacancy(now_us, group, &tenure))
+    pub fn check_vacancies(&self, now_us: u64) -> Checked {
+        for (group, tenures) in &self.tenures {
+            if let Some(lost) = tenures.last().filter(|tenure| tenure.until_us < now_us) {
+                self.check_vacancy(now_us, *group, lost)?;
+            }
+        }
+        Ok(())
     }
 
-    fn check_vacancy(&mut self, now_us: u64, group: GroupId, lost: &Tenure) -> Checked {
+    fn check_vacancy(&self, now_us: u64, group: GroupId, lost: &Tenure) -> Checked {
         let timing = self.timing;
 
         // Each member that leaves, or that restores the quorum, starts the election again.
@@ -194,7 +216,7 @@ impl Judge {
 
         let is_sound = paths.present.iter().all(|it| paths.is_steady(*it));
         let best = Paths { standard: Standard::BestQuorum, ..paths };
-        let can_elect = best.present.iter().any(|it| best.is_steady(*it) && !best.is_impaired(*it));
+        let can_elect = self.fit_leaders(&best).into_iter().any(|it| best.can_elect(it));
 
         let lasting = self.faults.describe(now_us);
         let check = |until_us: u64, cause: &str| {
@@ -214,13 +236,10 @@ impl Judge {
             let until_us = from_us + notice_us + election_us + retries_us;
             return check(until_us, "because every member that runs is fit to lead");
         }
-        if can_elect {
+        if can_elect && self.is_masking_judged {
             let until_us =
                 self.masked_at_us(now_us).max(from_us + AFTERMATH_ELECTIONS * timing.election_us);
-            self.defer(
-                Unmasked::Elections,
-                check(until_us, "but a slow member disturbs the election"),
-            );
+            return check(until_us, "but a slow member disturbs the election");
         }
         Ok(())
     }

@@ -2,12 +2,15 @@
 
 use super::paths::{Paths, Standard};
 use super::{Demand, LastingFaults, NEVER_US, Timing};
-use crate::kit::raft::{Checked, Violation};
+use crate::faults::Fault;
 use quorate_engine::types::GroupId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The election timeouts that a cluster gets to work around a fault that is not a plain failure.
 const MASKING_ELECTIONS: u64 = 5;
+/// A transfer takes the successor's report, its last entries, its reply and the order to campaign across
+/// the old leader's link. A loss can delay each.
+const TRANSFER_HOPS: u64 = 4;
 
 /// How a member has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,20 +21,14 @@ pub enum Absence {
     Closed,
     /// It is frozen, or its machine has lost power.
     Silent,
-    /// Its core waits for a disk that never answers. Its clients stay connected.
+    /// Its WAL waits for a disk that never answers, so it is part of no quorum that writes.
     Hung,
 }
 
-/// The ways in which a fault of one member can show, from the rarest to the most common.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Unmasked {
-    LostLease,
-    Readiness,
-    StoppedWrites,
-    HeldRequest,
-    Elections,
-    Diagnosis,
-    SlowRequest,
+impl Absence {
+    pub(super) fn may_lead(self) -> bool {
+        matches!(self, Absence::Stopping | Absence::Hung)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -58,12 +55,18 @@ pub struct Judge {
     pub faults: LastingFaults,
     pub(super) away: Vec<Away>,
     pub(super) tenures: BTreeMap<GroupId, Vec<Tenure>>,
+    /// The terms that have had a leader, even one that was still starting.
+    pub(super) won_terms: BTreeSet<(GroupId, u64)>,
     /// The crashes, stops and requested transfers so far, apart from those of a crash loop.
     pub(super) single_events: u64,
+    last_event_us: u64,
+    pub(super) tiebreakers: BTreeSet<usize>,
     /// For each group, the transfers to a better member that connected later than the others did.
     pub(super) late_arrivals: BTreeMap<GroupId, u64>,
-    /// The first violation of each kind that only an unmasked fault explains.
-    deferred: BTreeMap<Unmasked, Violation>,
+    /// The absences, by their beginning, during which a group has been moved for balance.
+    pub(super) detours: BTreeSet<(GroupId, u64)>,
+    /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
+    pub is_masking_judged: bool,
 }
 
 impl Judge {
@@ -73,9 +76,13 @@ impl Judge {
             faults,
             away: Vec::new(),
             tenures: BTreeMap::new(),
+            won_terms: BTreeSet::new(),
             single_events: 0,
+            last_event_us: 0,
+            tiebreakers: BTreeSet::new(),
             late_arrivals: BTreeMap::new(),
-            deferred: BTreeMap::new(),
+            detours: BTreeSet::new(),
+            is_masking_judged: true,
         }
     }
 
@@ -120,13 +127,26 @@ impl Judge {
     /// Returns when the cluster must have worked around all that has happened until `now_us`.
     pub(super) fn masked_at_us(&self, now_us: u64) -> u64 {
         let onsets = self.faults.begun_by(now_us).map(|it| it.from_us);
-        let departures = self.away.iter().map(|it| it.from_us).filter(|at_us| *at_us <= now_us);
-        let latest_us = onsets.chain(departures).max().unwrap_or(0);
-        latest_us + MASKING_ELECTIONS * self.timing.election_us
+        let absences = self.away.iter().flat_map(|it| [it.from_us, it.until_us]);
+        let events = absences.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
+        let latest_us = onsets.chain(events).max().unwrap_or(0);
+
+        let lossy = self.faults.begun_by(now_us).filter(|it| it.fault == Fault::LossyLink);
+        let transfer_us: u64 = lossy.map(|it| TRANSFER_HOPS * it.delay_us).sum();
+        latest_us + MASKING_ELECTIONS * self.timing.election_us + transfer_us
     }
 
-    pub fn on_single_event(&mut self) {
+    pub fn on_single_event(&mut self, now_us: u64) {
         self.single_events += 1;
+        self.last_event_us = now_us;
+    }
+
+    /// Records the priority for leadership with which `member` has started.
+    pub fn on_priority(&mut self, member: usize, priority: u8) {
+        match priority {
+            0 => self.tiebreakers.insert(member),
+            _ => self.tiebreakers.remove(&member),
+        };
     }
 
     pub fn on_absence(&mut self, now_us: u64, member: usize, how: Absence) {
@@ -137,7 +157,7 @@ impl Judge {
             until_us: NEVER_US,
             has_returned: false,
         });
-        if how == Absence::Stopping {
+        if how.may_lead() {
             return;
         }
 
@@ -156,8 +176,18 @@ impl Judge {
         each_us.filter(|us| *us < NEVER_US).max().unwrap_or(0)
     }
 
-    /// Records that `member` runs again. It gets the time to connect, and to fetch what it has missed.
+    /// Records that `member` has a new process.
     pub fn on_return(&mut self, now_us: u64, member: usize) {
+        self.end_absences(now_us, member, |_| true);
+    }
+
+    /// Records that a frozen member runs again. If its WAL was hung, it still is.
+    pub fn on_thaw(&mut self, now_us: u64, member: usize) {
+        self.end_absences(now_us, member, |how| how != Absence::Hung);
+    }
+
+    /// The member gets the time to connect, and to fetch what it has missed.
+    fn end_absences(&mut self, now_us: u64, member: usize, ends: impl Fn(Absence) -> bool) {
         let write_us = self.longest_us(now_us, Demand::Write, member);
 
         // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
@@ -166,27 +196,10 @@ impl Judge {
         // The member may wait for the store's own saving of the history, and then saves it again.
         let history_us = self.paths(Standard::MembersUsed, now_us, now_us).history_us(member);
         let catch_up_us = catch_up_us + 2 * history_us;
-        for away in self.away.iter_mut().filter(|it| it.member == member) {
+
+        for away in self.away.iter_mut().filter(|it| it.member == member && ends(it.how)) {
             away.until_us = away.until_us.min(now_us + catch_up_us);
             away.has_returned = true;
         }
-    }
-
-    /// Keeps a violation for the end of the run, so that it hides no other. Of several, the rarest
-    /// kind is reported.
-    pub fn defer(&mut self, kind: Unmasked, checked: Checked) {
-        if let Err(violation) = checked {
-            self.deferred.entry(kind).or_insert(violation);
-        }
-    }
-
-    /// Returns the kind of violation that `check_masking` would report now.
-    pub fn rarest_deferred(&self) -> Option<Unmasked> {
-        self.deferred.keys().next().copied()
-    }
-
-    /// Fails if clients or operators were served worse than the best quorum allows.
-    pub fn check_masking(&mut self) -> Checked {
-        self.deferred.pop_first().map_or(Ok(()), |(_, violation)| Err(violation))
     }
 }

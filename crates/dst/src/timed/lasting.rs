@@ -72,6 +72,11 @@ impl LastingFault {
         self.members.contains(&member)
     }
 
+    /// Returns whether the fault is on the link between the two members, in either direction.
+    pub(super) fn joins(&self, one: usize, other: usize) -> bool {
+        self.links.contains(&(one, other)) || self.links.contains(&(other, one))
+    }
+
     /// Returns how much is left of the stall that is in progress at `now_us`, or 0.
     fn rest_of_stall_us(&self, now_us: u64) -> u64 {
         let into_period_us = (now_us - self.from_us) % (self.delay_us + self.gap_us);

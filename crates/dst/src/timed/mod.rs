@@ -7,6 +7,7 @@
 //! Nothing here knows how members are run, so the tiers `members` and `servers` share it.
 
 mod elections;
+mod fitness;
 mod judge;
 mod lasting;
 mod paths;
@@ -15,7 +16,7 @@ mod requests;
 mod script;
 mod self_test;
 
-pub use judge::{Absence, Judge, Unmasked};
+pub use judge::{Absence, Judge};
 pub use lasting::{Device, LastingFault, LastingFaults};
 pub use paths::{Demand, Timing};
 pub use requests::{Request, RequestEnd};

@@ -2,6 +2,7 @@
 //!
 //! Each part counts with the longest time that the plan and the lasting faults can give it.
 
+use super::plan::LARGE_VALUE_BYTES;
 use super::{Device, LastingFault, NEVER_US};
 use crate::faults::Fault;
 use crate::plan::{MS, Plan};
@@ -15,9 +16,6 @@ const FILLING_ELECTIONS: u64 = 3;
 
 /// The interval at which a leader looks for expired leases.
 const EXPIRY_SCAN_US: u64 = 500 * MS;
-
-/// Nobody expects the cluster to move its leader, or its clients, for a delay below this.
-const NEGLIGIBLE_US: u64 = 20 * MS;
 
 /// What a request needs from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +55,7 @@ pub struct Timing {
     pub redial_us: u64,
     /// How long a member that has returned must stay before it can get the leadership back.
     pub healthy_us: u64,
+    pub has_large_writes: bool,
 }
 
 impl Timing {
@@ -75,6 +74,7 @@ impl Timing {
             syncs_in_a_row: 1,
             redial_us: plan.tick_us,
             healthy_us: 5 * plan.tick_us,
+            has_large_writes: plan.value_bytes_max >= LARGE_VALUE_BYTES,
         }
     }
 }
@@ -82,7 +82,7 @@ impl Timing {
 /// Which faults a bound allows for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standard {
-    /// Those of the members that the request uses. Each of them also waits for its own disks.
+    /// Those of the members that the request uses.
     MembersUsed,
     /// Only those that no choice of a leader and a quorum can avoid.
     BestQuorum,
@@ -98,7 +98,12 @@ pub struct Paths<'a> {
 }
 
 impl Paths<'_> {
-    fn delay_us(&self, is_hit: impl Fn(&LastingFault) -> bool) -> u64 {
+    pub fn without(&self, member: usize) -> Paths<'_> {
+        let present = self.present.iter().copied().filter(|it| *it != member).collect();
+        Paths { faults: self.faults.clone(), present, ..*self }
+    }
+
+    pub fn delay_us(&self, is_hit: impl Fn(&LastingFault) -> bool) -> u64 {
         let total_us: u64 = self.faults.iter().filter(|it| is_hit(it)).map(|it| it.delay_us).sum();
         total_us.min(NEVER_US)
     }
@@ -107,11 +112,15 @@ impl Paths<'_> {
         self.delay_us(|it| it.device() == Some(device) && it.affects(member))
     }
 
+    /// Returns the time until a record is durable. It may have to wait for the batch before its own, and
+    /// each of the two for the WAL's other work.
     fn sync_us(&self, member: usize) -> u64 {
-        self.timing.sync_us + self.disk_delay_us(member, Device::Wal)
+        let each_us = self.timing.sync_us + self.disk_delay_us(member, Device::Wal);
+        (self.timing.syncs_in_a_row + 3) * each_us
     }
 
-    /// Returns how long the member's own WAL can hold up something that does not need it.
+    /// Returns how long the member's own WAL can hold up an entry that is committed. It does so before an
+    /// application's own store gets the entry.
     fn own_sync_us(&self, member: usize) -> u64 {
         match self.standard {
             Standard::MembersUsed => self.sync_us(member),
@@ -122,16 +131,21 @@ impl Paths<'_> {
     /// Returns how long a write can wait for memory, which only a checkpoint frees.
     fn checkpoint_us(&self, member: usize) -> u64 {
         let wait_us = CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store);
+
+        // A checkpoint is written only once the WAL has its entries.
+        let whole_us = wait_us + 2 * self.disk_delay_us(member, Device::Wal);
+        let filling_us = FILLING_ELECTIONS * self.timing.election_us;
+        if wait_us > filling_us || self.timing.has_large_writes && whole_us > filling_us {
+            return NEVER_US;
+        }
+
         match self.standard {
-            Standard::MembersUsed if wait_us > FILLING_ELECTIONS * self.timing.election_us => {
-                NEVER_US
-            }
-            Standard::MembersUsed => wait_us,
-            Standard::BestQuorum => 0,
+            Standard::MembersUsed => whole_us,
+            Standard::BestQuorum => wait_us,
         }
     }
 
-    /// Returns how long a change of leader can hold up the core, which then saves a file beside the store.
+    /// Returns how long a change of leader can hold up the WAL, while a file beside the store is saved.
     pub fn history_us(&self, member: usize) -> u64 {
         match self.standard {
             Standard::MembersUsed => 2 * self.disk_delay_us(member, Device::Store),
@@ -146,8 +160,7 @@ impl Paths<'_> {
 
     /// Returns the time until the member's core has handled an input.
     pub fn step_us(&self, member: usize) -> u64 {
-        let disk_us = self.timing.syncs_in_a_row * self.own_sync_us(member);
-        self.timing.step_us + self.cpu_us(member) + disk_us
+        self.timing.step_us + self.cpu_us(member)
     }
 
     /// Returns the time until `to` has handled a message. A connection needs both directions.
@@ -156,13 +169,11 @@ impl Paths<'_> {
             return 0;
         }
 
-        let is_hit =
-            |it: &LastingFault| it.links.iter().any(|l| [(from, to), (to, from)].contains(l));
-        self.timing.link_us + self.delay_us(is_hit) + self.step_us(to)
+        self.timing.link_us + self.delay_us(|it| it.joins(from, to)) + self.step_us(to)
     }
 
     /// Returns the time until a quorum has answered the leader, after a sync if `is_durable`.
-    fn round_us(&self, leader: usize, is_durable: bool) -> u64 {
+    pub fn round_us(&self, leader: usize, is_durable: bool) -> u64 {
         let answer_us = |&voter: &usize| {
             let sync_us = if is_durable { self.sync_us(voter) + self.cpu_us(voter) } else { 0 };
             self.hop_us(leader, voter) + sync_us + self.hop_us(voter, leader)
@@ -222,19 +233,9 @@ impl Paths<'_> {
         self.present.contains(&leader) && silence_us < self.timing.election_us
     }
 
-    /// Returns whether no timeout can depose `leader`, even while it records that it has been elected.
-    pub fn can_take_over(&self, leader: usize) -> bool {
-        let silence_us =
-            self.timing.tick_us + self.round_us(leader, false) + self.history_us(leader);
-        self.present.contains(&leader) && silence_us < self.timing.election_us
-    }
-
-    /// Returns whether a fault that is worth avoiding affects `member`, and spares another.
-    pub fn is_impaired(&self, member: usize) -> bool {
-        self.faults.iter().any(|it| {
-            let is_avoidable = it.members.len() < self.timing.members || it.delay_us == NEVER_US;
-            it.affects(member) && it.delay_us > NEGLIGIBLE_US && is_avoidable
-        })
+    /// Returns whether a quorum's votes for `candidate` are durable before it campaigns again.
+    pub fn can_elect(&self, candidate: usize) -> bool {
+        self.is_steady(candidate) && self.round_us(candidate, true) < self.timing.election_us
     }
 
     /// Returns the longest time from the beginning of a campaign to its victory. If two members

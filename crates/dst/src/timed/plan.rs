@@ -10,7 +10,7 @@ const HARMLESS: [Fault; 2] = [Fault::Settings, Fault::ClockOffset];
 /// Long enough for a request that begins after the last fault's beginning to reach its timeout.
 const ELECTION_TIMEOUTS_PER_RUN: u64 = 24;
 
-const LARGE_VALUE_BYTES: usize = 16 << 10;
+pub(super) const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 impl Plan {
     /// Replaces the plan's faults with lasting ones, unless it has some, and lightens its load.
@@ -31,7 +31,7 @@ impl Plan {
 
         // Tiny limits add round trips, snapshots and waits for checkpoints, which the bounds leave out.
         self.append_bytes = 1 << 20;
-        self.inflight_appends = 256;
+        self.inflight_appends = quorate_raft::Bounds::default().inflight_appends_max;
         self.log_cache_bytes = 1 << 20;
         self.cache_bytes = self.cache_bytes.max(1 << 20);
         self.trim_keep_entries = 5_000;

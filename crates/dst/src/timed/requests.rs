@@ -4,7 +4,7 @@
 
 use super::judge::Tenure;
 use super::paths::{Paths, Standard};
-use super::{Absence, Demand, Device, Judge, NEVER_US, Unmasked, millis};
+use super::{Demand, Judge, NEVER_US, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -13,6 +13,8 @@ use quorate_engine::types::GroupId;
 /// A new cluster accepts writes only once its root group has a leader and has registered the members. That
 /// takes at most this many election timeouts, and no fault begins earlier.
 pub(super) const FORMING_ELECTIONS: u64 = 3;
+/// A fetch is repeated after two election timeouts without an answer, and then takes its own time.
+const REFETCH_ELECTIONS: u64 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestEnd {
@@ -63,17 +65,18 @@ impl Request {
 }
 
 impl Judge {
-    pub fn check_request(&mut self, request: &Request) -> Checked {
+    pub fn check_request(&self, request: &Request) -> Checked {
         self.check_failure(request)?;
-        self.check_duration(request)?;
-        self.check_timeout(request, Standard::MembersUsed)?;
+        self.check_timeout(request)?;
+        self.check_wait(request)
+    }
 
-        self.defer(Unmasked::HeldRequest, self.check_timeout(request, Standard::BestQuorum));
-        let kind = match self.is_stopped_by_store(request) {
-            true => Unmasked::StoppedWrites,
-            false => Unmasked::SlowRequest,
-        };
-        self.defer(kind, self.check_best_quorum(request));
+    /// Checks only that the faults explain how long the request has taken.
+    pub fn check_wait(&self, request: &Request) -> Checked {
+        self.check_duration(request)?;
+        if self.is_masking_judged {
+            self.check_best_quorum(request)?;
+        }
         Ok(())
     }
 
@@ -150,7 +153,8 @@ impl Judge {
             }
 
             let saved_us = self.history_saved_at_us(request, leader);
-            let start_us = from_us.max(self.settled_at_us(request, tenure)).max(saved_us);
+            let ready_us = saved_us.max(self.refetched_at_us(request, &paths));
+            let start_us = from_us.max(self.settled_at_us(request, tenure)).max(ready_us);
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
                 until_us.min(tenure.until_us) <= start_us + bound_us,
@@ -211,29 +215,34 @@ impl Judge {
         changes.filter(|at_us| *at_us <= request.ended_us).map(saved_at_us).max().unwrap_or(0)
     }
 
+    /// A member that was out of touch with a leader may be fetching a snapshot. If a crash interrupts
+    /// that, it goes on only after a timeout. Returns when that must have happened.
+    fn refetched_at_us(&self, request: &Request, paths: &Paths<'_>) -> u64 {
+        let mut leaders = self.tenures[&request.group].iter().map(|it| it.member);
+        if leaders.all(|leader| paths.stays_in_touch(request.member, leader)) {
+            return 0;
+        }
+
+        let departures = self.away.iter().map(|it| it.from_us).filter(|it| *it <= request.ended_us);
+        departures.max().map_or(0, |at_us| at_us + REFETCH_ELECTIONS * self.timing.election_us)
+    }
+
     /// A member that runs must end each request, even if it cannot serve it.
-    fn check_timeout(&self, request: &Request, standard: Standard) -> Checked {
+    fn check_timeout(&self, request: &Request) -> Checked {
         let Request { member, began_us, ended_us, .. } = *request;
         let has_timeout = |it: &Demand| !matches!(it, Demand::Event | Demand::Expiry);
-        let is_excused = |how| how != Absence::Hung || standard == Standard::MembersUsed;
-        if !request.demands.iter().all(has_timeout)
-            || self.absences(member, began_us, ended_us).any(|it| is_excused(it.how))
-        {
+        if !request.demands.iter().all(has_timeout) || !self.has_run(member, began_us, ended_us) {
             return Ok(());
         }
 
-        let paths = self.paths(standard, began_us, ended_us);
-        let late_us = self.timing.tick_us + 3 * paths.step_us(member) + paths.history_us(member);
+        let paths = self.paths(Standard::MembersUsed, began_us, ended_us);
+        let late_us = self.timing.tick_us + 3 * paths.step_us(member);
         let each_us = self.timing.request_timeout_us + late_us;
         let limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
-        let cause = match standard {
-            Standard::MembersUsed => "whatever delays the member",
-            Standard::BestQuorum => "but the member waits for its disk",
-        };
         ensure!(
             ended_us - began_us <= limit_us,
             "request-hangs",
-            "{}. It must end within {}, {cause}; the run has {}",
+            "{}. It must end within {}, whatever delays the member; the run has {}",
             request.describe(),
             millis(limit_us),
             self.lasting(request)
@@ -255,29 +264,31 @@ impl Judge {
         let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
         let paths = self.paths(Standard::BestQuorum, from_us, until_us);
 
-        // A member whose store saves nothing must send its clients elsewhere.
-        let has_store = |member| {
-            let mut faults = paths.faults.iter().filter(|it| it.device() == Some(Device::Store));
-            !faults.any(|it| it.affects(member) && it.delay_us == NEVER_US)
-        };
-        if !has_store(request.member) || !paths.faults.iter().any(|it| it.fault != Fault::CrashLoop)
-        {
+        if paths.faults.iter().all(|it| it.fault == Fault::CrashLoop) {
             return Ok(());
         }
 
-        // Any member may lead that is not impaired, and distance alone is no reason to hand over.
-        let is_distant = |member| {
-            paths.faults.iter().all(|it| !it.affects(member) || it.fault == Fault::DistantLink)
-        };
-        let mut leaders = paths.present.clone();
-        if leaders.iter().any(|it| !paths.is_impaired(*it)) {
-            leaders.retain(|it| !paths.is_impaired(*it) || is_distant(*it));
+        // If no election can succeed, the best quorum is out of reach once the leader is lost.
+        let can_elect = paths.present.iter().any(|it| paths.can_elect(*it));
+        let may_lose_leader =
+            self.single_events > 0 || paths.faults.iter().any(|it| it.device().is_none());
+        if !can_elect && may_lose_leader {
+            return Ok(());
         }
-        let of_leader = |leader: &usize| match paths.stays_in_touch(request.member, *leader) {
-            true => request.bound_us(&paths, *leader),
-            false => NEVER_US,
+
+        let of_leader = |leader: usize| {
+            let serves = paths.is_steady(leader) && paths.stays_in_touch(request.member, leader);
+            if serves { request.bound_us(&paths, leader) } else { NEVER_US }
         };
-        let bound_us = leaders.iter().map(of_leader).max().unwrap_or(NEVER_US);
+        let mut leaders = self.fit_leaders(&paths);
+
+        // A member that has returned can lead before it must have caught up.
+        let leader = self.leader_during(request.group, from_us, until_us);
+        let is_early = |leader: &usize| {
+            self.absences(*leader, from_us, until_us).any(|away| away.has_returned)
+        };
+        leaders.extend(leader.filter(is_early));
+        let bound_us = leaders.into_iter().map(of_leader).max().unwrap_or(NEVER_US);
 
         // A request that meets a transfer or an election is judged once the new leader has settled.
         let tenures = self.tenures.get(&request.group).into_iter().flatten();
@@ -301,7 +312,7 @@ impl Judge {
     }
 
     /// Checks a renewal that has found its timer ended, although that was to last until `due_us`.
-    pub fn check_late_renewal(&mut self, renewal: &Request, due_us: u64) -> Checked {
+    pub fn check_late_renewal(&self, renewal: &Request, due_us: u64) -> Checked {
         let Request { group, member, began_us, ended_us, .. } = *renewal;
         let is_throughout =
             |it: &&Tenure| self.settled_at_us(renewal, it) <= began_us && ended_us < it.until_us;
@@ -319,23 +330,15 @@ impl Judge {
         }
 
         let way_us = self.timing.client_us + paths.step_us(member) + paths.hop_us(member, leader);
-        let (handled_us, lasting) = (began_us + way_us, self.lasting(renewal));
-        let arrived_us = handled_us - paths.step_us(leader);
-
-        let check = |until_us: u64, cause: &str| {
-            ensure!(
-                until_us >= due_us,
-                "renewal-ignored",
-                "{}, and found it expired. It was to last until {}, and the renewal {cause}; the run \
-                 has {lasting}",
-                renewal.describe(),
-                millis(due_us)
-            );
-            Ok(())
-        };
-
-        check(handled_us, "had reached the leader's core")?;
-        self.defer(Unmasked::LostLease, check(arrived_us, "was waiting for the leader's disk"));
+        ensure!(
+            began_us + way_us >= due_us,
+            "renewal-ignored",
+            "{}, and found it expired. It was to last until {}, and the renewal had reached the \
+             leader; the run has {}",
+            renewal.describe(),
+            millis(due_us),
+            self.lasting(renewal)
+        );
         Ok(())
     }
 

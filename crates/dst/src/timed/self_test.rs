@@ -54,7 +54,7 @@ fn check_requests() {
     // A write that waits for the next heartbeat is too slow, even beside a hung follower.
     control("slow-request", |corrupt| {
         let took_us = if corrupt { 50 * MS } else { 5 * MS };
-        let mut judge = judge(Some((2, Fault::HungWal, NEVER_US)));
+        let judge = judge(Some((2, Fault::HungWal, NEVER_US)));
         judge.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
@@ -76,10 +76,9 @@ fn check_requests() {
 
     // The leader's slow disk explains the time, but another member could lead.
     control("unmasked-fault", |corrupt| {
-        let mut judge = judge(Some((0, Fault::SlowWal, 300 * MS)));
+        let judge = judge(Some((0, Fault::SlowWal, 300 * MS)));
         let took_us = if corrupt { 400 * MS } else { 5 * MS };
-        judge.check_request(&request(Demand::Write, took_us, RequestEnd::Served))?;
-        judge.check_masking()
+        judge.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
     control("renewal-ignored", |corrupt| {

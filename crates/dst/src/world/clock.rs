@@ -9,8 +9,10 @@ use super::World;
 use super::event::Event;
 use super::live_member::Work;
 use crate::faults::Fault;
-use crate::plan::{Plan, SECOND};
+use crate::plan::{MS, Plan, SECOND};
 use crate::world::Application;
+use quorate_engine::core::action::Action;
+use quorate_engine::types::health::{DELAY_MS_MIN, Resource};
 use std::fmt::Debug;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,6 +62,34 @@ impl Clock {
 }
 
 impl<A: Application> World<A> {
+    /// Tells the core that its member has waited since `since_us`, as the runtime does. The core acts on
+    /// that at its next tick.
+    pub(super) fn report_delay(&mut self, m: usize, by: Resource, since_us: u64) {
+        let ms = self.now_us.saturating_sub(since_us) / MS;
+        if ms >= DELAY_MS_MIN {
+            let now_ms = self.slots[m].now_ms(self.now_us);
+            self.live(m).handle(now_ms, Action::Delayed { by, ms });
+        }
+    }
+
+    /// Reports how late a tick is, and a step of the store that has lasted for a whole tick.
+    pub(super) fn report_delays_of_tick(&mut self, m: usize, every_us: u64) {
+        let now_us = self.now_us;
+        if let Some(due_us) = self.live(m).tick_due_us.replace(now_us + every_us) {
+            self.report_delay(m, Resource::Cpu, due_us);
+
+            // The runtime also wakes once between two ticks.
+            let fifths = 1 + due_us / every_us % 4;
+            let late_us = self.cpu_wait_us(m, due_us.saturating_sub(every_us * fifths / 5));
+            self.report_delay(m, Resource::Cpu, now_us.saturating_sub(late_us));
+        }
+
+        let began_us = self.live(m).store_step_began_us;
+        if let Some(began_us) = began_us.filter(|it| it + every_us <= now_us) {
+            self.report_delay(m, Resource::Store, began_us);
+        }
+    }
+
     /// Resumes a paused member, and delivers the events that were deferred during the pause.
     pub fn wake(&mut self, m: usize) {
         let slot = &mut self.slots[m];
@@ -68,8 +98,7 @@ impl<A: Application> World<A> {
         }
         slot.clock_stopped_total_us += slot.clock_stopped_for_us(self.now_us);
         slot.clock_stopped_at_us = None;
-        let core_waits =
-            slot.held_by(self.now_us, true).is_some() || slot.core_waits_until_us > self.now_us;
+        let core_waits = slot.held_by(self.now_us, true).is_some();
         // Those that need the core keep waiting while it is stalled.
         let parked = std::mem::take(&mut slot.parked);
         let (waits, mut goes): (Vec<_>, Vec<_>) =
@@ -88,8 +117,7 @@ impl<A: Application> World<A> {
         self.starve(m);
         let slot = &mut self.slots[m];
         let fault = slot.held_by(self.now_us, event.needs_core());
-        let waits_for_wal = event.needs_core() && slot.core_waits_until_us > self.now_us;
-        let is_held = fault.is_some() || waits_for_wal;
+        let is_held = fault.is_some();
 
         // An input that arrives at the very end of a pause must not overtake the deferred ones.
         let is_input = event.needs_core() && !matches!(event, Event::Work { .. });

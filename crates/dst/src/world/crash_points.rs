@@ -120,6 +120,7 @@ impl<A: Application> World<A> {
     /// and the final checks will reveal any harm from this crash.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
+        self.time_single_event();
         self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
         self.slots[m].disk.crash_with(CrashPlan { mode: point.mode, torn: true });

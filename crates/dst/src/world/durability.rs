@@ -11,7 +11,8 @@ use crate::kit::raft::{Checked, LogShape, Violation};
 use crate::{broken, ensure};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::Disk;
-use quorate_engine::types::{GroupId, LogIndex, StorageError};
+use quorate_engine::multiraft::output::{ApplyJob, BOOT_INDEX};
+use quorate_engine::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::wal::{Record, Wal, WalOptions};
 use std::collections::BTreeMap;
@@ -117,6 +118,37 @@ impl<A: Application> World<A> {
             "member {m} group {group} applies the configuration change at index {index}, but a \
              power failure would leave the commit index {commit:?}"
         );
+        Ok(())
+    }
+
+    /// Returns false if the member may apply the job's entries although it has yet to sync them. Its
+    /// next checkpoints are then checked instead.
+    pub(super) fn must_sync_before_applying(&mut self, m: usize, job: &ApplyJob) -> bool {
+        let (node, safety) = (self.slots[m].node, &self.checkers.safety);
+        let is_synced =
+            |entry: &Entry| safety.has_synced(node, job.group, (entry.index, entry.term));
+        if job.entries.last().is_none_or(is_synced) || self.slots[m].has_own_store() {
+            return true;
+        }
+
+        self.live(m).applied_early.insert(job.group);
+        false
+    }
+
+    /// Checks that the WAL has what the checkpoint covers that has just become durable.
+    pub(super) fn check_wal_is_ahead(&self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        let Some(live) = &slot.live else { return Ok(()) };
+
+        for &group in &live.applied_early {
+            let Some(stored) = live.applier().store().metas_of(group).0 else { continue };
+            let meta = GroupMeta::decode(&stored, Path::new(STORE)).expect("it was just encoded");
+
+            // The log of a Raft snapshot, and that of a new replica, begins only afterwards.
+            if meta.applied > meta.installed.0.max(BOOT_INDEX) {
+                self.checkers.safety.on_checkpoint(slot.node, group, (meta.applied, meta.term))?;
+            }
+        }
         Ok(())
     }
 

@@ -174,7 +174,11 @@ impl<A: Application> World<A> {
         // status.
         let raft_state = self.live(m).raft_state(job.group);
         let term = raft_state.map_or(Term(u64::MAX), |raft_state| raft_state.term);
-        for entry in self.checkers.safety.on_apply(node, job.group, term, &job.entries)? {
+        let fresh = match self.must_sync_before_applying(m, job) {
+            true => self.checkers.safety.on_apply(node, job.group, term, &job.entries)?,
+            false => self.checkers.safety.on_early_apply(node, job.group, term, &job.entries)?,
+        };
+        for entry in fresh {
             self.report.trace.word(entry.index.0);
             self.time_commit(job.group, entry.index);
             for (call, payload) in decode_entry::<A>(entry) {

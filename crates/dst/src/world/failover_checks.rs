@@ -282,8 +282,14 @@ impl<A: Application> World<A> {
 
     /// Returns the earliest time at which each postponed transfer can begin, even by a fast clock.
     pub(super) fn postponed_transfers(&self) -> BTreeMap<GroupId, u64> {
+        // A leader that waits for its successor's state hash goes on when that is sent again.
+        let awaits_successor = |group| {
+            let leader = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref());
+            leader.is_some_and(|live| live.member.core.awaits_successor(group))
+        };
+
         let remaining = self.groups().into_iter().map(|group| (group, self.postponement_ms(group)));
-        let postponed = remaining.filter(|(_, ms)| *ms > 0);
+        let postponed = remaining.filter(|(group, ms)| *ms > 0 || awaits_successor(*group));
         postponed.map(|(group, ms)| (group, self.now_us + ms * MS / 2)).collect()
     }
 

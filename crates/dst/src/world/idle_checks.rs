@@ -4,6 +4,7 @@
 
 use super::World;
 use crate::checkers::invariants::is_corrupted;
+use crate::faults::Fault;
 use crate::kit::progress::{Progress, Work};
 use crate::kit::raft::Checked;
 use crate::plan::MS;
@@ -42,6 +43,7 @@ impl<A: Application> World<A> {
         let is_led =
             |world: &World<A>| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.wait_for(rule!("no-service"), "a leader in every group", is_led)?;
+        self.await_recoveries()?;
         self.check_priorities()?;
         // Count how often members have stopped, because a stop excuses an election. A member may
         // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
@@ -57,6 +59,7 @@ impl<A: Application> World<A> {
         };
         let moves_before = placements(self);
         let due_us = self.postponed_transfers();
+        let fragile = Vec::from_iter(self.groups().into_iter().filter(|it| self.is_fragile(*it)));
         let idle_ms = |world: &World<A>, m: usize| {
             let live = world.slots[m].live.as_ref();
             let is_healthy = !world.may_stay_damaged(m) && !world.is_removed(m);
@@ -98,6 +101,7 @@ impl<A: Application> World<A> {
         // Ignore the groups in which a postponed transfer may have become due.
         for terms in [&mut terms, &mut now] {
             terms.retain(|group, _| due_us.get(group).is_none_or(|due_us| *due_us > self.now_us));
+            terms.retain(|group, _| !fragile.contains(group));
         }
         // Leaders may change when a member that has just joined receives its share of the
         // keyspaces.
@@ -133,6 +137,32 @@ impl<A: Application> World<A> {
         self.checkers.safety.confs.newest(group).members().iter().any(|follower| {
             let (tick_us, election_ticks) = self.plan.timeouts_of(*follower);
             heartbeat_ticks(election_ticks) * tick_us < heartbeat_us
+        })
+    }
+
+    /// A member of a high priority gets the leadership back only once it no longer counts as impaired.
+    fn await_recoveries(&mut self) -> Checked {
+        let is_impaired = |world: &World<A>, m: usize| {
+            let live = world.slots[m].live.as_ref().filter(|_| !world.is_removed(m));
+            live.is_some_and(|live| live.member.core.is_impaired())
+        };
+        let have_recovered =
+            |world: &World<A>| (0..world.slots.len()).all(|m| !is_impaired(world, m));
+        self.wait_for(rule!("restless"), "the end of all impairments", have_recovered)
+    }
+
+    /// Returns whether a reset connection can cost the group an election. It loses the leader's heartbeats
+    /// until the next attempt to connect, which is too long for a follower with a much shorter timeout.
+    fn is_fragile(&self, group: GroupId) -> bool {
+        let Some(leader) = self.leader_of(group).filter(|_| self.plan.on(Fault::Reset)) else {
+            return false;
+        };
+        let (leader_tick_us, _) = self.plan.timeouts_of(self.slots[leader].node);
+        let silence_us = 2 * leader_tick_us + self.plan.tick_us;
+
+        self.checkers.safety.confs.newest(group).voters.iter().any(|follower| {
+            let (tick_us, election_ticks) = self.plan.timeouts_of(*follower);
+            tick_us < leader_tick_us && tick_us * u64::from(election_ticks) <= silence_us
         })
     }
 

@@ -89,7 +89,6 @@ impl<A: Application> World<A> {
         (slot.clock_stopped_at_us, slot.clock_stopped_total_us) = (None, 0);
         slot.rolling = false;
         slot.stalled_until_us = 0;
-        slot.core_waits_until_us = 0;
         slot.log_stalled_until_us = 0;
         slot.apply_stalled_until_us = 0;
         (slot.install_stalled_until_us, slot.checkpoint_stalled_until_us) = (0, 0);
@@ -345,18 +344,14 @@ impl<A: Application> World<A> {
     pub fn schedule_workers(&mut self, m: usize) {
         let p = self.slots[m].process;
         let now_ms = self.slots[m].now_ms(self.now_us);
-        // In production, the WAL's upkeep waits until the core has nothing to do.
-        let has_input = !self.slots[m].parked.is_empty();
         let Some(live) = self.slots[m].live.as_mut() else { return };
-        let is_core_idle = !has_input && !live.is_iteration_end_due;
-        let may_tidy = is_core_idle || !self.plan.is_timed;
 
         // Each step is known by whether it syncs. Without damage, a repair job only reads.
         let Engine { log, state, store, .. } = &live.member;
         let log_step = match log.next() {
             Some(WalJob::Repair(_)) => Some(!self.plan.is_timed),
             Some(job) => Some(matches!(job, WalJob::Sync(_))),
-            None => (log.needs_upkeep() && may_tidy).then_some(true),
+            None => log.needs_upkeep().then_some(true),
         };
         let has_thread = !live.busy[1] && state.held() < live.apply_threads;
         let step = if has_thread { state.next(now_ms) } else { None };
@@ -372,12 +367,7 @@ impl<A: Application> World<A> {
         if let Some(syncs) = log_step.filter(|_| !busy[0]) {
             let delay = self.disk_us(m, Device::Wal, syncs);
             self.after(delay, Event::Work { m, p, work: Work::Log });
-
-            // Other runs let the core go on, which gives more interleavings than production has.
-            if self.plan.is_timed {
-                self.slots[m].core_waits_until_us = self.now_us + delay;
-                self.after(delay, Event::Wake { m });
-            }
+            self.live(m).log_step_began_us = self.now_us;
         }
         if state_is_due {
             if is_change {
@@ -392,6 +382,7 @@ impl<A: Application> World<A> {
         if let Some(syncs) = store_step.filter(|_| !busy[2]) {
             let delay = self.disk_us(m, Device::Store, syncs);
             self.after(delay, Event::Work { m, p, work: Work::Store });
+            self.live(m).store_step_began_us = syncs.then_some(self.now_us);
         }
     }
 

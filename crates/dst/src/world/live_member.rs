@@ -142,6 +142,13 @@ pub struct Live<M: StateMachine> {
     /// The interval between this process's ticks, and how many it has handled.
     pub tick_us: u64,
     pub ticks: u64,
+    /// When the next tick is due, unless it is the first.
+    pub tick_due_us: Option<u64>,
+    /// When the WAL worker's latest step began, and the step of a checkpoint that is running.
+    pub log_step_began_us: u64,
+    pub store_step_began_us: Option<u64>,
+    /// The groups in which this process has applied an entry before it had synced it.
+    pub applied_early: BTreeSet<GroupId>,
     pub latest_batch: LatestBatch,
     /// Each group's commit index when the durable part of the WAL was last read.
     pub commits_on_disk: BTreeMap<GroupId, LogIndex>,
@@ -277,6 +284,10 @@ impl<M: StateMachine> Live<M> {
             cache_bytes: store_options.cache_bytes,
             tick_us: plan.timeouts_of(setup.node).0,
             ticks: 0,
+            tick_due_us: None,
+            log_step_began_us: 0,
+            store_step_began_us: None,
+            applied_early: BTreeSet::new(),
             latest_batch: LatestBatch::default(),
             commits_on_disk: BTreeMap::new(),
             terms: BTreeMap::new(),

@@ -58,8 +58,8 @@ use crate::kit::net::Net;
 use crate::kit::raft::{Checked, Safety, Violation};
 use crate::kit::seed;
 use crate::kit::tape::{MessageFaults, Script};
+use crate::kit::trace::Trace;
 use crate::kit::trace::names::MemberNames;
-use crate::kit::trace::{Renderings, Trace};
 use crate::plan::Plan;
 use crate::world::event::NEMESIS_CODE;
 use crate::world::live_member::CLUSTER;
@@ -114,8 +114,6 @@ pub struct Report {
     pub snapshots: u64,
     /// The application's own counts.
     pub counts: BTreeMap<&'static str, u64>,
-    /// The event log up to the violation, if the run went on after it.
-    log_of_violation: Option<(Vec<String>, Renderings)>,
 }
 
 impl Report {
@@ -149,7 +147,7 @@ impl<A: Application> World<A> {
             calls: Calls::default(),
             chaos: Chaos::new(&plan),
             service: LivenessCheck::default(),
-            timed: TimedRun::of(&plan),
+            timed: TimedRun::of::<A>(&plan),
             checkers: Checkers {
                 safety: Safety::new(plan.groups, &initial_members),
                 early: EarlyCheckers::default(),
@@ -170,7 +168,6 @@ impl<A: Application> World<A> {
                 restarts: 0,
                 snapshots: 0,
                 counts: BTreeMap::new(),
-                log_of_violation: None,
             },
             plan,
         }
@@ -190,10 +187,7 @@ impl<A: Application> World<A> {
             detail: MemberNames::of(&last.nodes).apply(&it.detail),
             ..it
         });
-        let (lines, renderings) = match self.report.log_of_violation.take() {
-            Some(log) => log,
-            None => self.report.trace.take_event_log(self.now_us, last, A::DESCRIBER),
-        };
+        let (lines, renderings) = self.report.trace.take_event_log(self.now_us, last, A::DESCRIBER);
         let tape = self.take_tape();
         let Report { faults, trace, coverage, effects, restarts, snapshots, counts, .. } =
             self.report;
@@ -402,6 +396,7 @@ impl<A: Application> World<A> {
                     self.report.faults.mattered(clock::drift_fault(&self.plan));
                 }
                 self.after(every_us, Event::Tick { m, p });
+                self.report_delays_of_tick(m, every_us);
                 if starved {
                     self.report.faults.mattered(Fault::TickStarvation);
                     return Ok(());

@@ -52,8 +52,6 @@ pub struct Slot<A: Application> {
     pub paused_by: Fault,
     /// End of a stalled WAL sync that blocks the core.
     pub stalled_until_us: u64,
-    /// End of the WAL job for which the core waits, in a timed run.
-    pub core_waits_until_us: u64,
     /// End of a stalled WAL sync during which the core keeps running.
     pub log_stalled_until_us: u64,
     /// The member applies nothing until this time, while everything else continues.
@@ -155,7 +153,6 @@ impl<A: Application> Slot<A> {
             clock_stopped_total_us: 0,
             paused_by: Fault::Pause,
             stalled_until_us: 0,
-            core_waits_until_us: 0,
             log_stalled_until_us: 0,
             apply_stalled_until_us: 0,
             install_stalled_until_us: 0,

@@ -5,11 +5,10 @@ use super::event::Event;
 use super::{Application, Stage, World};
 use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
-use crate::kit::trace::Renderings;
 use crate::plan::Plan;
 use crate::timed::{
     Absence, Demand, Device, Disturbance, Judge, LastingFaults, NEVER_US, Request, RequestEnd,
-    Target, Timing, Unmasked, script,
+    Target, Timing, script,
 };
 use quorate_engine::core::action::Action;
 use quorate_engine::types::{GroupId, LogIndex, NodeId};
@@ -26,18 +25,21 @@ pub struct TimedRun {
     unapplied: BTreeMap<(usize, GroupId), VecDeque<(LogIndex, u64)>>,
     /// When each frozen member resumes.
     thaws: Vec<(u64, usize)>,
-    /// The kind of the deferred violation that will be reported, and the event log up to that violation.
-    deferred: Option<(Unmasked, (Vec<String>, Renderings))>,
 }
 
 impl TimedRun {
-    pub fn of(plan: &Plan) -> Option<TimedRun> {
-        plan.is_timed.then(|| TimedRun {
-            judge: Judge::new(Timing::of(plan), LastingFaults::of(plan)),
+    pub fn of<A: Application>(plan: &Plan) -> Option<TimedRun> {
+        if !plan.is_timed {
+            return None;
+        }
+
+        let mut judge = Judge::new(Timing::of(plan), LastingFaults::of(plan));
+        judge.is_masking_judged = A::IS_MASKING_JUDGED;
+        Some(TimedRun {
+            judge,
             stages: BTreeMap::new(),
             unapplied: BTreeMap::new(),
             thaws: Vec::new(),
-            deferred: None,
         })
     }
 }
@@ -80,7 +82,6 @@ impl<A: Application> World<A> {
                 self.disturb(disturbance)?;
             }
             self.check_timed_run()?;
-            self.keep_log_of_deferred();
         }
 
         self.end_timed_run()
@@ -101,7 +102,7 @@ impl<A: Application> World<A> {
         }
         self.note(|| format!("{member} gets the fault {} for {for_us} us", fault.name()));
         if fault != Fault::CrashLoop {
-            self.judge().on_single_event();
+            self.time_single_event();
         }
 
         match fault {
@@ -131,7 +132,7 @@ impl<A: Application> World<A> {
         let (now_us, run) = (self.now_us, self.timed.as_mut().expect("the run is timed"));
         for (_, member) in run.thaws.extract_if(.., |(at_us, _)| *at_us <= now_us) {
             if self.slots[member].live.is_some() {
-                run.judge.on_return(now_us, member);
+                run.judge.on_thaw(now_us, member);
             }
         }
 
@@ -148,18 +149,6 @@ impl<A: Application> World<A> {
         A::at(self, Stage::TimeChecked)
     }
 
-    /// The run goes on after a deferred violation, but its report shows the events that led to it.
-    fn keep_log_of_deferred(&mut self) {
-        let Some(kind) = self.judge().rarest_deferred() else { return };
-        let is_kept = self.timed_run().deferred.as_ref().is_some_and(|(kept, _)| *kept == kind);
-        if is_kept || !self.report.trace.is_on() {
-            return;
-        }
-
-        let log = self.report.trace.render(self.now_us, &self.state_without_hashes(), A::DESCRIBER);
-        self.timed_run().deferred = Some((kind, log));
-    }
-
     /// Judges the calls that are still open, ends the faults, and compares the replicas.
     fn end_timed_run(&mut self) -> Checked {
         for c in 0..self.clients.len() {
@@ -169,9 +158,8 @@ impl<A: Application> World<A> {
                 self.time_call(call, &open, None)?;
             }
         }
-        self.keep_log_of_deferred();
 
-        let mut run = self.timed.take().expect("the run is timed");
+        let run = self.timed.take().expect("the run is timed");
         self.chaos.is_on = false;
         self.calls.are_stopped = true;
 
@@ -181,13 +169,7 @@ impl<A: Application> World<A> {
         }
         self.heal_all()?;
         self.settle()?;
-        self.compare_with_model()?;
-
-        if !A::IS_MASKING_JUDGED {
-            return Ok(());
-        }
-        self.report.log_of_violation = run.deferred.map(|(_, log)| log);
-        run.judge.check_masking()
+        self.compare_with_model()
     }
 
     /// Returns by how much the lasting faults delay a sync that begins now.
@@ -217,10 +199,14 @@ impl<A: Application> World<A> {
         total_us
     }
 
+    /// Returns how long member `m` has to wait for the CPU if it needs it at `at_us`.
+    pub(super) fn cpu_wait_us(&self, m: usize, at_us: u64) -> u64 {
+        self.timed.as_ref().map_or(0, |run| run.judge.faults.cpu_wait_us(m, at_us))
+    }
+
     /// Pauses member `m` if it is starved, and has to wait for the CPU now.
     pub(super) fn starve(&mut self, m: usize) {
-        let Some(run) = &self.timed else { return };
-        let until_us = self.now_us + run.judge.faults.cpu_wait_us(m, self.now_us);
+        let until_us = self.now_us + self.cpu_wait_us(m, self.now_us);
         let slot = &mut self.slots[m];
         if until_us > slot.paused_until_us.max(self.now_us) {
             (slot.paused_until_us, slot.paused_by) = (until_us, Fault::Starved);
@@ -229,7 +215,15 @@ impl<A: Application> World<A> {
     }
 
     pub(super) fn time_start(&mut self, m: usize) {
-        self.timed.iter_mut().for_each(|run| run.judge.on_return(self.now_us, m));
+        let Some(run) = &mut self.timed else { return };
+        run.judge.on_return(self.now_us, m);
+        if let Some(live) = &self.slots[m].live {
+            run.judge.on_priority(m, self.plan.member_priority(live.member.core.config()));
+        }
+    }
+
+    pub fn time_single_event(&mut self) {
+        self.timed.iter_mut().for_each(|run| run.judge.on_single_event(self.now_us));
     }
 
     pub(super) fn time_stop(&mut self, m: usize) {

@@ -174,16 +174,6 @@ impl<A: Application> World<A> {
 
     /// Returns the state of the cluster at the end of the run.
     pub(super) fn last(&self) -> FinalState {
-        let mut last = self.state_without_hashes();
-        for replica in &mut last.replicas {
-            let live = self.slots[replica.m].live.as_ref();
-            replica.state = live.and_then(|live| live.state_hash(replica.group));
-        }
-        last
-    }
-
-    /// A hash can read the disk, which would change the rest of the run.
-    pub(super) fn state_without_hashes(&self) -> FinalState {
         let mut last = FinalState {
             nodes: self.slots.iter().map(|s| s.node).collect(),
             clients: self.clients.len() + self.app.observers(),
@@ -208,7 +198,7 @@ impl<A: Application> World<A> {
                     group,
                     condition,
                     row: self.row(m, group),
-                    state: None,
+                    state: slot.live.as_ref().and_then(|l| l.state_hash(group)),
                     log: self.checkers.safety.log_on_disk(slot.node, group),
                 });
             }

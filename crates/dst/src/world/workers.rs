@@ -13,6 +13,7 @@ use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::{Effect, publish};
 use quorate_engine::core::events::Event as EngineEvent;
 use quorate_engine::repair::{RepairAction, WalRepairJob};
+use quorate_engine::types::health::Resource;
 use quorate_engine::types::{GroupId, LogIndex, StorageError};
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, LentJob};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
@@ -201,8 +202,9 @@ impl<A: Application> World<A> {
             self.checkers.safety.on_synced(node);
             self.check_sync(m, unsynced_before.saturating_sub(unsynced))?;
         }
-        // Pass the completed sync to the core at once. In production the core and the WAL worker
-        // share a thread, so there is no delay between them.
+        // In production, the thread that has synced goes on to step the core.
+        let began_us = self.live(m).log_step_began_us;
+        self.report_delay(m, Resource::Wal, began_us);
         self.act(m, action)?;
         self.schedule_workers(m);
         Ok(Ok(true))
@@ -422,12 +424,16 @@ impl<A: Application> World<A> {
     fn store_step(&mut self, m: usize) -> Done {
         let live = self.live(m);
         live.busy[2] = false;
+        live.store_step_began_us = None;
         let effects = match live.member.store.step() {
             Ok(effects) => effects,
             Err(error) => return Ok(Err(error)),
         };
         if self.live(m).member.store.is_saving() {
             self.check_older_checkpoint(m)?;
+        }
+        if effects.iter().any(|it| matches!(it, Effect::State(ApplyWorkerJob::Saved(_)))) {
+            self.check_wal_is_ahead(m)?;
         }
         self.perform(m, effects)?;
         Ok(Ok(true))

@@ -3,8 +3,8 @@
 //!
 //! The applier begins a checkpoint between two apply jobs, by freezing the trees and metadata of
 //! the changed groups (`scope`). The store worker writes it, and the applier then finishes it. A
-//! checkpoint covers only applied entries, and an entry is applied only once it is durable in this
-//! node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
+//! checkpoint covers only applied entries, and is written only once those are durable in this node's
+//! WAL (`syncs`). The store is therefore never ahead of the WAL, except after installing a Raft
 //! snapshot (see `snapshots`).
 //!
 //! The store keeps its last two checkpoints, and the WAL may be trimmed only up to the *older* one.

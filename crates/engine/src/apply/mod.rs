@@ -41,6 +41,8 @@ pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome, UNKNOWN_HASH}
 pub use known_trees::check_stored_trees;
 pub use quarantine::QuarantineChange;
 pub use reports::Pressure;
+#[doc(hidden)]
+pub use syncs::WalNews;
 
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};

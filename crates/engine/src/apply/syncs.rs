@@ -1,8 +1,8 @@
-//! Syncs the application's own stores for a checkpoint.
+//! Holds a checkpoint back until the WAL and the application's own stores have been synced.
 //!
-//! A checkpoint promises that each store has the entries that it covers. It is therefore frozen first,
-//! and written once every store has been synced. A store may be ahead of it, so all groups keep applying
-//! meanwhile, and each pauses only for its own sync.
+//! A checkpoint promises that they all have the entries that it covers. It is therefore frozen first,
+//! and written afterwards. They may be ahead of it, so all groups keep applying meanwhile, and each
+//! pauses only for the sync of its own store.
 
 use super::loan::Loan;
 use super::{Applier, GroupState};
@@ -12,11 +12,26 @@ use crate::types::{GroupId, StorageError};
 use quorate_storage::btree::CheckpointJob;
 use std::collections::BTreeSet;
 
+/// What the core tells the apply worker about the WAL (`core::early_apply`).
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalNews {
+    /// It may lack entries of the jobs that follow.
+    Behind,
+    /// It has all entries of the checkpoint that is waiting, but may lack later ones.
+    HasCheckpoint,
+    /// It has all entries so far.
+    CaughtUp,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Syncs {
     /// The groups that the running checkpoint waits for.
     pub groups: BTreeSet<GroupId>,
     pub job: Option<Box<CheckpointJob>>,
+    /// Whether the WAL may lack entries that have been applied.
+    may_be_ahead_of_wal: bool,
+    awaits_wal: bool,
 }
 
 impl<M: StateMachine> GroupState<M> {
@@ -38,8 +53,23 @@ impl<M: StateMachine> Applier<M> {
         self.syncs.job = Some(Box::new(job));
     }
 
+    /// Makes that checkpoint wait for the WAL too, if necessary. Returns whether the core must be asked.
+    pub(crate) fn await_wal(&mut self) -> bool {
+        self.syncs.awaits_wal = self.syncs.may_be_ahead_of_wal;
+        self.syncs.awaits_wal
+    }
+
+    pub(crate) fn follow_wal(&mut self, news: WalNews) {
+        self.syncs.may_be_ahead_of_wal = news != WalNews::CaughtUp;
+        self.syncs.awaits_wal &= news == WalNews::Behind;
+    }
+
+    pub(crate) fn may_be_ahead_of_wal(&self) -> bool {
+        self.syncs.may_be_ahead_of_wal
+    }
+
     pub(crate) fn take_synced_checkpoint(&mut self) -> Option<Box<CheckpointJob>> {
-        self.syncs.job.take_if(|_| self.syncs.groups.is_empty())
+        self.syncs.job.take_if(|_| self.syncs.groups.is_empty() && !self.syncs.awaits_wal)
     }
 
     pub(crate) fn unsynced(&self) -> impl Iterator<Item = GroupId> {

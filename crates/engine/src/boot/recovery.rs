@@ -243,6 +243,9 @@ impl Recovery {
         let mut core =
             Core::with_damage(config.core, config.extension, starts, root, orphans, damaged);
         core.recovered(applier.prepared_version(), log_starts_amended, batches);
+        if !opener.has_own_stores() {
+            core.allow_early_apply();
+        }
         if had_damage {
             core.structure_rebuilt(ESSENTIAL_PAGE);
         }

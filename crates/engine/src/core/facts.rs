@@ -9,6 +9,7 @@ use crate::cluster::state::ClusterState;
 use crate::multiraft::host::Host;
 use crate::multiraft::wire::NodeMessage;
 use crate::repair::RepairMessage;
+use crate::types::health::Verdicts;
 use crate::types::version::ClusterVersion;
 use crate::types::{ConfState, GroupId, Incarnation, NodeId};
 use quorate_raft::{Replica, Status, quorum};
@@ -25,6 +26,7 @@ pub struct Facts {
     pub host: Host,
     /// The store's disk and memory usage, as last reported.
     pub pressure: Pressure,
+    pub verdicts: Verdicts,
 }
 
 impl Facts {
@@ -37,6 +39,7 @@ impl Facts {
             peers: Peers::default(),
             host,
             pressure: Pressure::default(),
+            verdicts: Verdicts::default(),
         }
     }
 
@@ -60,6 +63,11 @@ impl Facts {
     /// Returns whether `member` is this one, or has sent a message within the last election timeout.
     pub fn is_present(&self, member: NodeId) -> bool {
         member == self.node() || self.host.silence.is_present(member)
+    }
+
+    /// Returns whether `member` is present, and can store what it is sent.
+    pub fn works(&self, member: NodeId) -> bool {
+        self.is_present(member) && self.verdicts.works(member)
     }
 
     /// Returns whether `member` is this one, or the connection to it is known to be up.
@@ -115,9 +123,37 @@ impl Facts {
         }
     }
 
-    /// Returns whether the store is so far behind the WAL that writes must wait for a checkpoint.
-    pub fn is_store_behind(&self) -> bool {
-        self.pressure.unsaved_bytes >= self.config.tail_bytes.saturating_mul(2)
+    /// Returns whether writes must wait for a checkpoint, or for the WAL.
+    pub fn is_disk_behind(&self) -> bool {
+        self.pressure.unsaved_bytes >= self.unsaved_bytes_max() || self.is_wal_behind()
+    }
+
+    /// Returns whether the entries that wait for the WAL take all the memory that they may.
+    pub fn is_wal_behind(&self) -> bool {
+        self.host.unsynced_bytes() >= self.unsynced_bytes_max()
+    }
+
+    /// Returns how near its disks are to keeping this member from taking more entries, which they do at 100.
+    pub fn disk_backlog_percent(&self) -> u64 {
+        let store =
+            self.pressure.unsaved_bytes.saturating_mul(100) / self.unsaved_bytes_max().max(1);
+        let wal = self.host.unsynced_bytes() as u64 * 100 / self.unsynced_bytes_max() as u64;
+        store.max(wal).max(self.host.window_percent(&self.config.bounds))
+    }
+
+    fn unsaved_bytes_max(&self) -> u64 {
+        self.config.tail_bytes.saturating_mul(2)
+    }
+
+    fn unsynced_bytes_max(&self) -> usize {
+        // One group must always be able to fill its window.
+        let least_bytes = self.config.bounds.inflight_bytes_max.saturating_mul(2);
+        (self.config.waiting_bytes_max / 4).max(least_bytes)
+    }
+
+    /// Returns whether the WAL has yet to sync an entry that was handed out for applying.
+    pub fn is_ahead_of_wal(&self) -> bool {
+        self.host.applied_batch() > self.host.synced_batch()
     }
 
     /// Returns the bytes of the store's trees that the member's quota counts.

@@ -31,7 +31,9 @@ mod testing;
 
 // The parts.
 mod disk_space;
+mod early_apply;
 mod hash_check;
+mod health;
 mod leadership;
 mod lifecycle;
 mod membership;
@@ -108,6 +110,8 @@ pub struct Core<M: StateMachine> {
 
     proposals: proposals::Proposals<QueryOf<M>, QueryAnswerOf<M>>,
     read_rounds: reads::ReadRounds,
+    early_apply: early_apply::EarlyApply,
+    health: health::Health,
     leadership: leadership::Leadership,
     membership: membership::Membership,
     publication: membership::Publication,

@@ -11,6 +11,7 @@ use crate::extension::{ActionOf, ErrorOf, QueryAnswerOf, ResponseOf};
 use crate::multiraft::output::BatchId;
 use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::repair::RepairAction;
+use crate::types::health::Resource;
 use crate::types::version::ClusterVersion;
 use crate::types::{
     ClusterCommand, ClusterReply, Entry, GroupId, Incarnation, LogIndex, Member, NodeId, Term,
@@ -268,6 +269,12 @@ pub enum Action<M: StateMachine> {
     /// The WAL worker has read the entries for `ReadApplied`.
     #[doc(hidden)]
     AppliedRead { token: Token, group: GroupId, entries: Vec<Entry> },
+    /// A checkpoint has begun, and waits for `ApplyWorkerJob::FollowWal`.
+    #[doc(hidden)]
+    CheckpointAwaitsWal,
+    /// The driver has had to wait this long for the CPU or for one operation of a disk.
+    #[doc(hidden)]
+    Delayed { by: Resource, ms: u64 },
     /// This member is a learner that is to be promoted once it has caught up.
     #[doc(hidden)]
     SeekPromotion,

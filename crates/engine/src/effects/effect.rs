@@ -114,7 +114,7 @@ impl<M: StateMachine> Effect<M> {
         match self {
             Effect::Roles { .. } => 0,
             Effect::Send { .. } => 1,
-            Effect::State(ApplyWorkerJob::Apply(_)) => 2,
+            Effect::State(ApplyWorkerJob::Apply(_) | ApplyWorkerJob::FollowWal(_)) => 2,
             // Publish the new membership before the responses, so that a client that changed it
             // sees its change.
             Effect::Root(_) => 3,
@@ -158,7 +158,7 @@ pub fn publish_into<M: StateMachine>(
 }
 
 /// Adds an answer to `effects` for each of the applied `entries` that a client is waiting for. The
-/// apply worker answers clients itself, because the core's thread may be blocked on the disk.
+/// apply worker answers clients itself, so that they do not wait for the core's next iteration.
 ///
 /// Two kinds of entry are left for the core to answer: its own internal requests, and those whose
 /// outcome it must act on first. Answered entries stay in `entries`, marked `Outcome::Answered`, so

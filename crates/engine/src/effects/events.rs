@@ -8,6 +8,7 @@ use super::disk_report::DiskReport;
 use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::cluster::state::ClusterState;
 use crate::repair::RepairEvent;
+use crate::types::health::{Resource, Verdicts};
 use crate::types::placement::{Members, Reason};
 use crate::types::transfer::{TransferDelay, TransferReason};
 use crate::types::version::ClusterVersion;
@@ -167,6 +168,14 @@ pub enum Event {
     /// The application's store has failed to produce or restore a snapshot. It is tried again later.
     #[doc(hidden)]
     TransferFailed(GroupId, String),
+    /// This member has become clearly slower than another because of this resource, or no longer is.
+    #[doc(hidden)]
+    Impaired(Option<Resource>),
+    /// This disk has begun to keep the member from following the cluster, or none does any longer.
+    #[doc(hidden)]
+    Blocked(Option<Resource>),
+    #[doc(hidden)]
+    VerdictsChanged(Box<Verdicts>),
 }
 
 impl Event {
@@ -197,6 +206,11 @@ impl Event {
             Event::DiskChanged { .. } => "DiskChanged",
             Event::SnapshotTooLarge { .. } => "SnapshotTooLarge",
             Event::TransferFailed(..) => "TransferFailed",
+            Event::Impaired(Some(_)) => "Impaired",
+            Event::Impaired(None) => "Recovered",
+            Event::Blocked(Some(_)) => "Blocked",
+            Event::Blocked(None) => "Unblocked",
+            Event::VerdictsChanged(_) => "VerdictsChanged",
             Event::SnapshotOffered { .. } => "SnapshotOffered",
             Event::SnapshotInstalled { .. } => "SnapshotInstalled",
             Event::Checkpointed { .. } => "Checkpointed",

@@ -1,5 +1,6 @@
 //! The jobs that the core and the workers queue for each worker.
 
+use crate::apply::WalNews;
 use crate::apply::policy::SpacePolicy;
 use crate::apply::records::RecordStream;
 use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};
@@ -64,7 +65,10 @@ pub enum ApplyWorkerJob {
     PrepareVersion(ClusterVersion),
     /// A job that helps a group to recover from a damaged page of the store.
     Repair(ApplyRepairJob),
-    /// Checkpoints all applied entries, then exits.
+    /// Says whether the WAL has the entries that the worker has been given.
+    #[doc(hidden)]
+    FollowWal(WalNews),
+    /// Checkpoints all applied entries, unless the WAL may lack some of them, and then exits.
     Stop,
     /// Exits without a checkpoint, because the store worker has failed.
     Abandon,

@@ -96,6 +96,11 @@ pub trait Opener<M>: Debug + Send + Sync {
         Ok(())
     }
 
+    /// Returns whether the machines keep state outside the trees, which can reach its disk at any time.
+    fn has_own_stores(&self) -> bool {
+        false
+    }
+
     /// Returns whether `open` runs code of the application, which may take long.
     fn may_block(&self) -> bool {
         false

@@ -64,6 +64,10 @@ impl Opener<Managed> for ManagedOpener {
         self.machine_type.trees
     }
 
+    fn has_own_stores(&self) -> bool {
+        self.directories.is_some()
+    }
+
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<Managed, StorageError> {
         let context = OpenContext {
             name: replica.name.to_string(),

@@ -8,8 +8,8 @@
 //!   persisted. A message to this node itself waits in the same way, and is then stepped.
 //! - New commit indexes and log trims need not be durable at once. A batch that holds only those
 //!   waits for a timer (`LAZY_TICKS`), unless it becomes urgent first.
-//! - Committed entries are handed out for applying only once they are durable **on this node**. A
-//!   checkpoint therefore never covers an entry that the local WAL might still lose.
+//! - Committed entries are handed out for applying once they are durable **on this node**, or
+//!   *early* if the caller allows that. It must then keep its checkpoints behind the WAL.
 //! - A configuration change is handed out only once a commit index that covers it is durable on
 //!   this node, so that commit index does not wait for the timer. Applying the change may cause a
 //!   removed member to shut down. If this node then lost the commit index in a power failure, it
@@ -75,6 +75,11 @@ pub struct Host {
     /// The latest WAL batch that contains a `drop_log` record. `None` once that batch is persisted.
     dropping: Option<BatchId>,
     lazy_ticks: u32,
+    election_ticks: u32,
+    /// Whether committed entries are handed out before this node has synced them.
+    pub(crate) applies_early: bool,
+    /// The latest WAL batch that has an entry which was handed out early.
+    applied_batch: BatchId,
     policy: TrimPolicy,
     /// Number of Raft messages that `drain` has returned for sending.
     messages_out: u64,
@@ -98,6 +103,9 @@ impl Host {
             last_batch: BatchId(0),
             dropping: None,
             lazy_ticks: 0,
+            election_ticks,
+            applies_early: false,
+            applied_batch: BatchId(0),
             policy,
             messages_out: 0,
         }

@@ -23,8 +23,8 @@ pub struct WalBatch {
     pub batch: wal::Batch,
 }
 
-/// Committed entries of one group that are durable in this node's WAL. The jobs of one group must
-/// run in the order in which the host returned them.
+/// Committed entries of one group. The jobs of one group must run in the order in which the host
+/// returned them.
 #[derive(Clone, Debug)]
 pub struct ApplyJob {
     /// The group that the entries belong to.

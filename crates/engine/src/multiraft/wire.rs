@@ -103,6 +103,9 @@ pub enum NodeMessage {
     /// The same for a `MembershipRequest`.
     #[doc(hidden)]
     ResentChange { id: RequestId, stamp: Term, change: Bytes },
+    /// Says how long the sender has recently had to wait. Each member sends it on every tick.
+    #[doc(hidden)]
+    Health(Box<HealthReport>),
 }
 
 // Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
@@ -129,6 +132,7 @@ wire_table! {
             since ClusterVersion::V5;
         19 => ResentChange { id: Nested, stamp: Varint, change: ByteString },
             since ClusterVersion::V5;
+        20 => Health(report: Boxed<Nested>), since ClusterVersion::V5;
         verbatim Extension, since ClusterVersion::V1;
     }
 }
@@ -145,6 +149,46 @@ pub struct Candidacy {
 
 wire_table! {
     struct Candidacy { process: Fixed64, priority: Byte, is_stopping: Flag }
+}
+
+/// The recent waits for one resource (`core::health`).
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delays {
+    /// The longest wait that has recurred, and still does.
+    pub repeated_ms: u64,
+    pub worst_ms: u64,
+}
+
+wire_table! {
+    struct Delays { repeated_ms: Varint, worst_ms: Varint }
+}
+
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HealthReport {
+    /// The sender's clock. Only the difference between two reports means anything.
+    pub sent_ms: u64,
+    pub cpu: Delays,
+    pub store: Delays,
+    pub wal: Delays,
+    /// The delays of the receiver's reports, as the sender has seen them.
+    pub inbound: Delays,
+    /// The sender's links to all other members, each in its worse direction.
+    pub links: Vec<(NodeId, Delays)>,
+    pub is_impaired: bool,
+}
+
+wire_table! {
+    struct HealthReport {
+        sent_ms: Varint,
+        cpu: Nested,
+        store: Nested,
+        wal: Nested,
+        inbound: Nested,
+        links: List<(Varint, Nested), 3>,
+        is_impaired: Flag,
+    }
 }
 
 /// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is

@@ -137,6 +137,17 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
                 debug!(group = name(*group), %to, reason, "transferring the leadership");
             }
         }
+        Event::Impaired(Some(cause)) => {
+            warn!(cause = cause.label(), "this member is clearly slower than another");
+        }
+        Event::Impaired(None) => info!("this member is as fast as the others again"),
+        Event::Blocked(Some(disk)) => {
+            warn!(
+                file = disk.label(),
+                "unsaved writes keep this member from following the cluster"
+            );
+        }
+        Event::Blocked(None) => info!("this member follows the cluster again"),
         Event::LeaderTransferPostponed { group, to, for_ms, delay } => {
             let reason = delay.description();
             if *group == GroupId::ROOT {

@@ -18,7 +18,9 @@ where
         let shared = &self.root.member.shared;
         self.root.settle_new_cluster().await?;
         let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
-        let away = peers.into_iter().filter(|(_, peer)| !peer.is_up).map(|(id, _)| id).collect();
+        let verdicts = shared.verdicts();
+        let away = peers.into_iter().filter(|(id, peer)| !peer.is_up || !verdicts.works(*id));
+        let away = away.map(|(id, _)| id).collect();
         let create =
             PlaceCommand::Create { name, quota_bytes: 0, load: None, copies: replicas, away };
         self.propose_cluster(ClusterCommand::Place(create)).await

@@ -160,3 +160,11 @@ pub enum RepairAction {
         retired: Option<PathBuf>,
     },
 }
+
+impl WalRepairJob {
+    /// Returns whether the job is queued again and again for as long as it is needed.
+    pub(crate) fn is_repeated(&self) -> bool {
+        use WalRepairJob::{CheckFiles, ReadForPeer, ReadForReplay, Replace};
+        matches!(self, CheckFiles | ReadForPeer(..) | ReadForReplay { .. } | Replace(..))
+    }
+}

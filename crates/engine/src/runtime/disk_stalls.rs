@@ -37,17 +37,17 @@ impl DiskFile {
 pub(super) enum DiskUser {
     WalWorker,
     StoreWorker,
-    /// The core, which saves the member's history beside the store.
-    Core,
+    /// The WAL worker, while it saves the member's history beside the store.
+    History,
 }
 
 impl DiskUser {
-    const ALL: [DiskUser; 3] = [DiskUser::WalWorker, DiskUser::StoreWorker, DiskUser::Core];
+    const ALL: [DiskUser; 3] = [DiskUser::WalWorker, DiskUser::StoreWorker, DiskUser::History];
 
     fn file(self) -> DiskFile {
         match self {
             DiskUser::WalWorker => DiskFile::Wal,
-            DiskUser::StoreWorker | DiskUser::Core => DiskFile::Store,
+            DiskUser::StoreWorker | DiskUser::History => DiskFile::Store,
         }
     }
 }
@@ -84,6 +84,11 @@ impl DiskStalls {
         Operation(mark)
     }
 
+    /// Returns a number that identifies the running operation of `user`, if it has one.
+    pub fn running(&self, user: DiskUser) -> Option<u64> {
+        Some(self.marks[user as usize].load(Relaxed)).filter(|mark| !mark.is_multiple_of(2))
+    }
+
     /// Looks at the running operations, and returns the files of those that have just stalled.
     pub fn check(&self, now: Mono) -> Vec<DiskFile> {
         let mut sightings = lock(&self.sightings);
@@ -110,13 +115,18 @@ impl DiskStalls {
     }
 
     pub fn stalled_for(&self, file: DiskFile, now: Mono) -> Option<Duration> {
-        let sightings = *lock(&self.sightings);
-        let of_user = |user: DiskUser| {
-            let seen = sightings[user as usize].filter(|seen| seen.is_stalled)?;
-            let is_running = seen.mark == self.marks[user as usize].load(Relaxed);
-            is_running.then(|| now.since(seen.since))
-        };
-        DiskUser::ALL.into_iter().filter(|user| user.file() == file).filter_map(of_user).max()
+        let users = DiskUser::ALL.into_iter().filter(|user| user.file() == file);
+        users.filter_map(|user| self.stalled_since(user)).min().map(|since| now.since(since))
+    }
+
+    /// Returns whether the WAL worker is held up, by either disk.
+    pub fn holds_up_wal(&self) -> bool {
+        [DiskUser::WalWorker, DiskUser::History].iter().any(|it| self.stalled_since(*it).is_some())
+    }
+
+    fn stalled_since(&self, user: DiskUser) -> Option<Mono> {
+        let seen = lock(&self.sightings)[user as usize].filter(|seen| seen.is_stalled)?;
+        (self.running(user) == Some(seen.mark)).then_some(seen.since)
     }
 }
 

@@ -4,6 +4,9 @@
 //! hundred proposals costs one wake-up. The consumer swaps out the whole queue, and items that
 //! arrive while it works form the next batch.
 //!
+//! Several threads can take turns at being the consumer. While one has `claim`ed that role, no sender
+//! wakes another.
+//!
 //! Senders are responsible for limiting the queue: `try_send` enforces a limit, and `send` is for
 //! items that are limited elsewhere.
 
@@ -18,16 +21,27 @@ const SHRINK_AFTER_BATCHES: u32 = 16;
 
 /// A multi-producer queue that a single consumer drains in batches.
 pub struct Mailbox<T> {
-    queue: Mutex<Vec<T>>,
+    queue: Mutex<Queue<T>>,
     filled: Notify,
     /// The number of batches since the last large one.
     small_batches: AtomicU32,
 }
 
+struct Queue<T> {
+    items: Vec<T>,
+    is_claimed: bool,
+}
+
+impl<T> Queue<T> {
+    fn needs_consumer(&self) -> bool {
+        !self.items.is_empty() && !self.is_claimed
+    }
+}
+
 impl<T> Default for Mailbox<T> {
     fn default() -> Mailbox<T> {
         Mailbox {
-            queue: Mutex::new(Vec::new()),
+            queue: Mutex::new(Queue { items: Vec::new(), is_claimed: false }),
             filled: Notify::new(),
             small_batches: AtomicU32::new(0),
         }
@@ -35,7 +49,7 @@ impl<T> Default for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<T>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Queue<T>> {
         // A panic while holding this lock cannot leave the Vec half-changed.
         super::lock(&self.queue)
     }
@@ -47,33 +61,45 @@ impl<T> Mailbox<T> {
 
     /// Queues all `items` with at most one wake-up.
     pub fn send_all(&self, items: Vec<T>) {
-        let was_empty = {
-            let mut queue = self.lock();
-            let was_empty = queue.is_empty();
-            queue.extend(items);
-            was_empty && !queue.is_empty()
-        };
-        if was_empty {
-            buggify::preempt();
-            self.filled.notify_one();
-        }
+        self.change(|queue| queue.items.extend(items));
     }
 
     /// Queues `item`, or returns it if `limit` items are already queued.
     pub fn try_send(&self, item: T, limit: usize) -> Result<(), T> {
-        let was_empty = {
-            let mut queue = self.lock();
-            if queue.len() >= limit {
+        self.change(|queue| {
+            if queue.items.len() >= limit {
                 return Err(item);
             }
-            queue.push(item);
-            queue.len() == 1
-        };
-        if was_empty {
+            queue.items.push(item);
+            Ok(())
+        })
+    }
+
+    /// Makes the caller the consumer, unless another thread is. It must `release` before it blocks.
+    pub(crate) fn claim(&self) -> bool {
+        !std::mem::replace(&mut self.lock().is_claimed, true)
+    }
+
+    /// Ends a claim, and wakes another thread if there are items.
+    pub(crate) fn release(&self) {
+        self.change(|queue| queue.is_claimed = false);
+    }
+
+    /// Changes the queue, and wakes a thread if it has come to need one.
+    #[inline]
+    fn change<R>(&self, change: impl FnOnce(&mut Queue<T>) -> R) -> R {
+        let mut queue = self.lock();
+        let was_needed = queue.needs_consumer();
+        let result = change(&mut queue);
+        let is_needed = queue.needs_consumer();
+        drop(queue);
+
+        if is_needed && !was_needed {
             buggify::preempt();
-            self.filled.notify_one();
+            // The thread that has run most recently still has the work in its CPU's cache.
+            self.filled.notify_last();
         }
-        Ok(())
+        result
     }
 
     /// Moves all queued items into `into` without waiting. `into` must be empty; its allocation is
@@ -83,7 +109,7 @@ impl<T> Mailbox<T> {
         if self.small_batches.fetch_add(1, Relaxed) >= SHRINK_AFTER_BATCHES {
             into.shrink_to(QUEUE_CAPACITY_KEPT);
         }
-        std::mem::swap(&mut *self.lock(), into);
+        std::mem::swap(&mut self.lock().items, into);
         if into.len() > QUEUE_CAPACITY_KEPT {
             self.small_batches.store(0, Relaxed);
         }
@@ -91,13 +117,13 @@ impl<T> Mailbox<T> {
 
     /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.lock().items.is_empty()
     }
 
-    /// Resolves once the queue is not empty. Only one task may wait at a time.
+    /// Resolves once the queue has items that no thread has claimed.
     pub async fn filled(&self) {
         loop {
-            if !self.is_empty() {
+            if self.lock().needs_consumer() {
                 return;
             }
             buggify::preempt();
@@ -143,5 +169,22 @@ mod tests {
         mailbox.take(&mut batch);
         assert_eq!(batch, [1, 2, 3, 5]);
         assert!(mailbox.is_empty());
+    }
+
+    #[test]
+    fn another_thread_is_woken_only_for_what_a_claim_leaves() {
+        let (mailbox, wakeups) = (Mailbox::default(), Arc::new(Wakeups::default()));
+        let waker = Waker::from(wakeups.clone());
+        let mut cx = Context::from_waker(&waker);
+        let mut filled = pin!(mailbox.filled());
+
+        assert!(mailbox.claim() && !mailbox.claim());
+        mailbox.send(1);
+        assert!(filled.as_mut().poll(&mut cx).is_pending());
+        assert_eq!(wakeups.0.load(Relaxed), 0);
+
+        mailbox.release();
+        assert_eq!(wakeups.0.load(Relaxed), 1);
+        assert!(filled.poll(&mut cx).is_ready());
     }
 }

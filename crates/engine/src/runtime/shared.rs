@@ -19,6 +19,7 @@ use crate::cluster::state::ClusterState;
 use crate::effects::action::{Action, RequestResult, Token};
 use crate::extension::ErrorOf;
 use crate::io::Io;
+use crate::types::health::Verdicts;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::sequence_map::SequenceMap;
 use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
@@ -153,6 +154,9 @@ pub struct Shared<F: Frontend> {
     pub(super) readiness: Readiness,
     pub(super) repairs: Repairs,
     pub(super) disk_stalls: DiskStalls,
+    verdicts: Mutex<Verdicts>,
+    /// Whether `verdicts` says anything. It spares the requests of a healthy cluster that lock.
+    has_verdicts: AtomicBool,
     /// The cluster's membership and its list of groups, as last published to client tasks.
     pub root: Mutex<Arc<ClusterState>>,
     /// The store's space usage, as last published.
@@ -198,6 +202,8 @@ impl<F: Frontend> Shared<F> {
             readiness: Readiness::default(),
             repairs: Repairs::default(),
             disk_stalls: DiskStalls::default(),
+            verdicts: Mutex::default(),
+            has_verdicts: AtomicBool::new(false),
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),
@@ -247,6 +253,27 @@ impl<F: Frontend> Shared<F> {
         for slot in self.slots() {
             F::interrupt(&slot.frontend);
         }
+    }
+
+    /// Returns what the core has last concluded about the health of this member and its peers.
+    #[doc(hidden)]
+    pub fn verdicts(&self) -> Verdicts {
+        if !self.has_verdicts.load(Ordering::Acquire) {
+            return Verdicts::default();
+        }
+        lock(&self.verdicts).clone()
+    }
+
+    pub(super) fn set_verdicts(&self, verdicts: Verdicts) {
+        let has_verdicts = verdicts != Verdicts::default();
+        *lock(&self.verdicts) = verdicts;
+        self.has_verdicts.store(has_verdicts, Ordering::Release);
+    }
+
+    /// Returns whether the WAL has been waiting for a disk for over a second.
+    #[doc(hidden)]
+    pub fn is_wal_stalled(&self) -> bool {
+        self.disk_stalls.holds_up_wal()
     }
 
     /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.

@@ -2,8 +2,8 @@
 //! on a thread of its own.
 //!
 //! ```text
-//!  clients ─► core mailbox ─► core task: handle, end_iteration ─► frames to peers
-//!                                │ WAL batch: write and fdatasync, here or on a helper
+//!  clients ─► core mailbox ─► core tasks: handle, end_iteration ─► frames to peers
+//!                                │ WAL batch: one writes and syncs, and another steps the core
 //!                                ▼ apply jobs
 //!                             apply tasks: apply, publish the view, run hooks, respond
 //!                                │ frozen trees            ▲ checkpoint is durable
@@ -55,7 +55,7 @@ const PACING_MAX: Duration = Duration::from_secs(5);
 /// fetching them, and saves the member's history. Neither has a deadline.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
-/// Each group's last log index, recorded by the core task when it exits.
+/// Each group's last log index, recorded by the last core task that exits.
 type LogEnds = Arc<Mutex<Vec<(GroupId, LogIndex)>>>;
 
 /// The tasks of a running member.
@@ -268,6 +268,7 @@ impl<F: Frontend> Router<F> {
             Effect::Report(Event::Raft(group, Note::Contradicted { leader, index })) => {
                 self.streams.diverge(group, leader, index);
             }
+            Effect::Report(Event::VerdictsChanged(verdicts)) => shared.set_verdicts(*verdicts),
             Effect::Report(event) => F::observe(shared, Observation::Event(event)),
             Effect::Stop(reason) => shared.end(match reason {
                 StopReason::Asked => ExitReason::Asked,

@@ -3,6 +3,8 @@
 mod command;
 mod error;
 pub mod group;
+#[doc(hidden)]
+pub mod health;
 pub mod limits;
 pub mod member;
 pub mod placement;

@@ -1,5 +1,7 @@
 //! Why a leader hands over its group, and why it may put that off.
 
+use super::health::Resource;
+
 /// The reason for a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferReason {
@@ -11,6 +13,7 @@ pub enum TransferReason {
     Diverged,
     Damaged,
     DiskFull,
+    Slow(Resource),
 
     // The leader works, but another voter is preferred.
     Priority,
@@ -33,6 +36,10 @@ impl TransferReason {
             TransferReason::Diverged => "this member's data differs from the majority's",
             TransferReason::Damaged => "this member's data is damaged",
             TransferReason::DiskFull => "this member's disk is full",
+            TransferReason::Slow(Resource::Cpu) => "this member waits too long for the CPU",
+            TransferReason::Slow(Resource::Links) => "the target has better links to the voters",
+            TransferReason::Slow(Resource::Store) => "the disk of this member's store is slow",
+            TransferReason::Slow(Resource::Wal) => "the disk of this member's WAL is slow",
             TransferReason::Priority => "the target has a higher priority",
             TransferReason::Drained => "this member is drained",
             TransferReason::Balance => "the leaders are being spread over the members",

@@ -22,6 +22,7 @@ mod restores;
 mod scenarios;
 mod scrub;
 mod slow_links;
+mod slow_members;
 mod slow_snapshots;
 mod space;
 mod store_damage;

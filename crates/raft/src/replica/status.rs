@@ -77,6 +77,11 @@ impl Replica {
     pub fn last(&self) -> LogIndex {
         self.common.log.last()
     }
+    /// Returns the index up to which the log is durable. All later entries are in memory.
+    #[doc(hidden)]
+    pub fn persisted(&self) -> LogIndex {
+        self.common.log.persisted()
+    }
     /// Returns the index and term of the last trimmed entry.
     pub fn log_start(&self) -> (LogIndex, Term) {
         self.common.log.start()

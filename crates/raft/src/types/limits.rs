@@ -7,8 +7,9 @@ pub const APPEND_ENTRIES_MAX: usize = 8192;
 /// Maximum entry bytes in one append message. A single entry may be larger.
 pub const APPEND_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum appends in flight to one follower before the leader waits for a reply.
-pub const INFLIGHT_APPENDS_MAX: usize = 256;
+/// Maximum appends in flight to one follower before the leader waits for a reply. A follower whose
+/// syncs take a second must still get each entry at once, because its clients wait for them.
+pub const INFLIGHT_APPENDS_MAX: usize = 8192;
 
 /// Maximum bytes in flight to one follower before the leader waits for a reply.
 pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;

@@ -25,7 +25,7 @@ impl KeyspacesService<KeyspaceAccess> {
             .members
             .keys()
             .copied()
-            .filter(|id| !self.node.reaches(*id))
+            .filter(|id| !self.node.works(*id))
             .collect()
     }
 

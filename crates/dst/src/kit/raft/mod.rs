@@ -322,18 +322,50 @@ impl Safety {
         term: Term,
         entries: &'e [Entry],
     ) -> Result<Vec<&'e Entry>, Violation> {
-        let mut fresh = Vec::new();
-        let own = self.durable.get(&node).and_then(|m| m.get(&group));
         for entry in entries {
-            // A member must sync an entry before applying it. Otherwise a checkpoint could include
-            // the entry, and would be ahead of the member's WAL after a crash.
+            // A store that can reach its disk at any time would be ahead of the WAL after a crash.
             ensure!(
-                own.is_some_and(|l| l.holds(entry.index, entry.term)),
+                self.has_synced(node, group, (entry.index, entry.term)),
                 "applied-is-durable-here",
                 "group {group} index {}: member {node} applies an entry that is not durable in \
                  its own log",
                 entry.index
             );
+        }
+        self.on_early_apply(node, group, term, entries)
+    }
+
+    pub(crate) fn has_synced(&self, node: NodeId, group: GroupId, entry: (LogIndex, Term)) -> bool {
+        self.synced_log(node, group).is_some_and(|log| log.holds(entry.0, entry.1))
+    }
+
+    /// Checks a checkpoint that has just become durable, and that ends with the entry `last`.
+    pub(crate) fn on_checkpoint(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        last: (LogIndex, Term),
+    ) -> Checked {
+        ensure!(
+            self.has_synced(node, group, last),
+            "checkpoint-ahead-of-wal",
+            "group {group} index {}: member {node} has checkpointed an entry that is not durable in \
+             its own log",
+            last.0
+        );
+        Ok(())
+    }
+
+    /// Like `on_apply`, for a member that need not wait for its own disk.
+    pub(crate) fn on_early_apply<'e>(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        term: Term,
+        entries: &'e [Entry],
+    ) -> Result<Vec<&'e Entry>, Violation> {
+        let mut fresh = Vec::new();
+        for entry in entries {
             let log = self.committed.entry(group).or_default();
             if !log.on_apply(node, group, entry, term)? {
                 continue;

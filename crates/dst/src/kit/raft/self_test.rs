@@ -128,6 +128,10 @@ fn logs(a: &Entry) {
         let have: &[NodeId] = if corrupt { &[B, C] } else { &[A, B] };
         three(have, a).on_apply(A, G, Term(1), std::slice::from_ref(a)).map(drop)
     });
+    control("checkpoint-ahead-of-wal", |corrupt| {
+        let have: &[NodeId] = if corrupt { &[B, C] } else { &[A, B] };
+        three(have, a).on_checkpoint(A, G, (a.index, a.term))
+    });
     control("state-machine-safety", |corrupt| {
         let mut safety = three(&ALL, a);
         safety.on_apply(A, G, Term(1), std::slice::from_ref(a))?;

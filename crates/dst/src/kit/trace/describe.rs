@@ -119,6 +119,10 @@ impl Describer {
                 c.items.len(),
                 if c.last { ", last chunk" } else { "" }
             ),
+            NodeMessage::Health(report) => format!(
+                "health: waits of {} ms for the CPU, {} for the store and {} for the WAL",
+                report.cpu.repeated_ms, report.store.repeated_ms, report.wal.repeated_ms
+            ),
             other => format!("{other:?}"),
         }
     }

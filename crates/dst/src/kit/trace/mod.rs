@@ -215,20 +215,8 @@ impl Trace {
         last: FinalState,
         describer: Describer,
     ) -> (Vec<String>, Renderings) {
-        let rendered = self.render(now_us, &last, describer);
-        self.event_log = None;
-        rendered
-    }
-
-    /// Like `take_event_log`, but the recording goes on.
-    pub(crate) fn render(
-        &self,
-        now_us: u64,
-        last: &FinalState,
-        describer: Describer,
-    ) -> (Vec<String>, Renderings) {
-        let Some(event_log) = &self.event_log else { return Default::default() };
-        let (lines, key_lines) = text::lines(event_log, describer);
+        let Some(event_log) = self.event_log.take() else { return Default::default() };
+        let (lines, key_lines) = text::lines(&event_log, describer);
         let names = names::MemberNames::of(&last.nodes);
         let [lines, key_lines] =
             [lines, key_lines].map(|all| all.iter().map(|it| names.apply(it)).collect());
@@ -236,7 +224,7 @@ impl Trace {
             lines,
             Renderings {
                 key_lines,
-                timeline: timeline_data::data(event_log, now_us, last, describer),
+                timeline: timeline_data::data(&event_log, now_us, &last, describer),
             },
         )
     }

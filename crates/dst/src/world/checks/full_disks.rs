@@ -93,7 +93,10 @@ impl<A: Application> World<A> {
         let has_old_release = healthy.iter().chain([&full]).any(is_old);
         // Only the leader sends entries, whatever the others still have.
         let sender = self.leader_of(group).unwrap_or(healthy[0]);
-        if !waited.is_reached() && !has_old_release && self.can_store_backlog(full, sender) {
+        // A change of membership that its operator had given up on may have taken effect meanwhile.
+        let has_same_voters = self.checkers.safety.confs.newest(group).voters == voters;
+        let must_commit = has_same_voters && !has_old_release;
+        if !waited.is_reached() && must_commit && self.can_store_backlog(full, sender) {
             let goal =
                 format!("a commit with member {full}, whose disk is full but whose WAL has space");
             waited.or_fail(rule!("no-service"), &goal)?;

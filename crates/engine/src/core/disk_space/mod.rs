@@ -76,6 +76,10 @@ impl DiskSpace {
         self.is_full
     }
 
+    pub fn is_wal_blocked(&self) -> bool {
+        self.is_wal_blocked
+    }
+
     pub fn is_checkpoint_postponed(&self) -> bool {
         self.store.missing_bytes > 0
     }
@@ -148,10 +152,11 @@ impl DiskSpace {
         }
     }
 
-    pub fn on_wal_measured(&mut self, space: WalSpace, is_blocked: bool) {
+    /// `unsynced_bytes` are the entries that have been accepted, and that the measurement may lack.
+    pub fn on_wal_measured(&mut self, space: WalSpace, is_blocked: bool, unsynced_bytes: usize) {
         self.wal = space;
         self.is_wal_blocked = is_blocked;
-        self.wal_accepted = 0;
+        self.wal_accepted = unsynced_bytes as u64;
         self.is_measuring = false;
     }
 
@@ -254,7 +259,7 @@ mod tests {
         let mut facts = facts();
         let reserve = facts.config.disk_reserve_bytes;
         let mut disk = DiskSpace::default();
-        disk.on_wal_measured(WalSpace { free_bytes: reserve, ..WalSpace::default() }, false);
+        disk.on_wal_measured(WalSpace { free_bytes: reserve, ..WalSpace::default() }, false, 0);
 
         let mut is_full_with = |free_bytes, pending_bytes| {
             facts.pressure.free_bytes = free_bytes;

@@ -20,7 +20,7 @@ impl<M: StateMachine> Core<M> {
 
         // While the store is behind, each batch would visit the queues of all groups in vain.
         self.facts.pressure = batch.pressure;
-        if !self.facts.is_store_behind() {
+        if !self.facts.is_disk_behind() {
             self.release_throttled();
         }
 

@@ -7,7 +7,9 @@ use crate::core::leadership::{Occasion, Prospect, Situation, Unfit};
 use crate::core::{Core, Group};
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::Candidacy;
+use crate::types::health::Resource;
 use crate::types::transfer::TransferReason;
+use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId, NodeId};
 use quorate_raft::probes::probe;
 use quorate_raft::{Role, quorum};
@@ -49,7 +51,62 @@ impl<M: StateMachine> Core<M> {
             let others = voters.filter(|id| !outvoted.contains(id));
             return Some(Unfit::because(TransferReason::Diverged).in_favour_of(others));
         }
-        None
+
+        self.slowness(group)
+    }
+
+    /// Finds this member unfit if another voter would lead the group faster.
+    fn slowness(&self, group: GroupId) -> Option<Unfit> {
+        // The members of an earlier cluster version cannot compare themselves.
+        if self.facts.cluster.version < ClusterVersion::V5 && self.facts.host.is_wal_stalled() {
+            return Some(Unfit::because(TransferReason::Slow(Resource::Wal)));
+        }
+
+        let (cause, mut successors) = self.faster_voters(group)?;
+        let conf = &self.state(group).conf;
+        successors.retain(|id| self.health.has_quorum(&self.facts, conf, *id, cause));
+
+        let unfit = Unfit::because(TransferReason::Slow(cause));
+        (!successors.is_empty()).then(|| unfit.in_favour_of(successors))
+    }
+
+    fn faster_voters(&self, group: GroupId) -> Option<(Resource, Vec<NodeId>)> {
+        // All writes are about to stop, so any voter that works is better, whatever else it lacks.
+        if let Some(hung) = self.health.hung_disk(&self.facts) {
+            return Some(hung);
+        }
+
+        let cause = self.health.impairment()?;
+        if self.health.follows_leadership(&self.facts) {
+            return None;
+        }
+
+        let mut faster = self.health.faster_members(&self.facts);
+        faster.retain(|id| self.leadership.is_willing(&self.facts, self.state(group), *id));
+        Some((cause, faster))
+    }
+
+    pub(super) fn tick_health(&mut self) {
+        if self.shutdown.is_removed() || self.shutdown.is_outdated_copy() {
+            return;
+        }
+
+        // The driver reports a sync only once it has ended.
+        if !self.disk.is_full() {
+            let running_ms = u64::from(self.facts.host.sync_ticks()) * self.facts.config.tick_ms;
+            self.health.on_delay(&self.facts, Resource::Wal, running_ms);
+        }
+
+        let awaits_writes = self.proposals.awaited_groups().any(|group| group == GroupId::ROOT);
+        let changed = self.health.tick(&self.facts, awaits_writes, &mut self.decisions);
+        self.carry_out();
+
+        let Some(verdicts) = changed else { return };
+        let before = std::mem::replace(&mut self.facts.verdicts, verdicts);
+        if before.impairment != self.facts.verdicts.impairment {
+            self.announce_candidacy();
+            self.rebalance_leaders();
+        }
     }
 
     /// Hands the group over if this member leads it and is unfit to. Returns whether that is so.
@@ -108,7 +165,9 @@ impl<M: StateMachine> Core<M> {
         // Such a member would refuse leadership or pass it on, and each attempt pauses the writes.
         let has_quorum =
             quorum::holds(&self.state(GroupId::ROOT).conf, |id| !self.facts.peers.is_down(id));
-        let is_unfit = self.member_unfitness().is_some() || self.repair.has_damage() || !has_quorum;
+        let is_slow = self.health.impairment().is_some() || self.facts.host.is_wal_stalled();
+        let is_unfit =
+            self.member_unfitness().is_some() || self.repair.has_damage() || is_slow || !has_quorum;
 
         Candidacy {
             process: self.facts.config.origin,
@@ -224,9 +283,28 @@ impl<M: StateMachine> Core<M> {
     fn seek_preferred_leader(&mut self, group: GroupId) {
         if self.is_leaving() || !self.groups.contains_key(&group) {
             self.leadership.transfers.end_review(group);
-        } else if !self.check_fitness(group) {
+            return;
+        }
+        if self.check_fitness(group) {
+            return;
+        }
+
+        if self.would_delay_election(group) {
+            self.leadership.transfers.end_review(group);
+        } else {
             self.review_leader(group, Occasion::Review);
         }
+    }
+
+    /// Returns whether every successor would have to wait for a bad disk of this member.
+    fn would_delay_election(&self, group: GroupId) -> bool {
+        let stalled = self.facts.host.is_wal_stalled().then_some(Resource::Wal);
+        let Some(disk) = stalled.or(self.health.impairment().filter(|it| it.is_disk())) else {
+            return false;
+        };
+
+        let conf = &self.state(group).conf;
+        !conf.voters.iter().any(|id| self.health.has_quorum(&self.facts, conf, *id, disk))
     }
 
     /// Transfers each group that this member leads, and tells the peers to give it none.
@@ -273,6 +351,11 @@ impl<M: StateMachine> Core<M> {
         if self.shutdown.may_wait(&self.facts)
             && busy.chain(self.proposals.awaited_groups()).any(has_quorum)
         {
+            return;
+        }
+
+        // The final checkpoint needs the WAL to have all that is applied.
+        if self.facts.is_ahead_of_wal() && !self.facts.host.is_wal_stalled() {
             return;
         }
 

@@ -31,9 +31,13 @@ impl<M: StateMachine> Core<M> {
             return probe("startup/outdated-copy-ignores-peer");
         }
 
-        // These messages are too rare to keep a peer present.
+        // These messages are too rare to keep a peer present, or not sent at every cluster version.
         let is_lost = self.leadership.candidacies.is_lost(from);
-        if !is_lost && !matches!(message, NodeMessage::Candidacy(_) | NodeMessage::Extension(_)) {
+        let is_occasional = matches!(
+            message,
+            NodeMessage::Candidacy(_) | NodeMessage::Extension(_) | NodeMessage::Health(_)
+        );
+        if !is_lost && !is_occasional {
             self.heard_from(from);
         }
 
@@ -55,6 +59,7 @@ impl<M: StateMachine> Core<M> {
 
             // Leadership and quiescence.
             NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
+            NodeMessage::Health(report) => self.health.on_report(&self.facts, from, *report),
             NodeMessage::LeaderChosen { group, member } => self.on_leader_chosen(group, member),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
 
@@ -144,7 +149,10 @@ impl<M: StateMachine> Core<M> {
             }
             // The leader picks another target when it learns that this member stops.
             MessageBody::TimeoutNow if self.shutdown.hands_over() => {}
-            MessageBody::TimeoutNow => self.follow_transfer(term, message),
+            MessageBody::TimeoutNow => {
+                self.health.on_takeover(&self.facts, from);
+                self.follow_transfer(term, message);
+            }
             MessageBody::Vote { forced: true, .. } => self.follow_transfer(term.prev(), message),
             _ => self.facts.host.receive(message),
         }
@@ -309,6 +317,10 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn on_peer_down(&mut self, peer: NodeId) {
+        if self.facts.is_connected(peer) {
+            self.health.on_closed(&self.facts, peer);
+        }
+
         let has_closed = self.facts.peers.set_connected(peer, false, self.facts.now_ms);
         if has_closed && self.leadership.candidacies.on_closed(&self.facts, peer) {
             self.replace_lost_leaders();

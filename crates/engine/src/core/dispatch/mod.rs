@@ -32,6 +32,7 @@ use crate::StateMachine;
 use crate::cluster::state::ClusterState;
 use crate::effects::jobs::{ApplyWorkerJob, WalJob};
 use crate::extension::{ConfigOf, CoreHooks, JobOf};
+use crate::multiraft::output::BatchId;
 use crate::types::GroupId;
 use crate::types::version::ClusterVersion;
 use quorate_raft::Input;
@@ -78,6 +79,8 @@ impl<M: StateMachine> Core<M> {
             // The parts.
             proposals: Proposals::new(),
             read_rounds: ReadRounds::new(config.origin),
+            early_apply: Default::default(),
+            health: Default::default(),
             leadership: Default::default(),
             membership: Default::default(),
             publication: Default::default(),
@@ -117,8 +120,13 @@ impl<M: StateMachine> Core<M> {
         self.counters.log_starts_amended = log_starts_amended;
     }
 
+    /// Lets the core hand out committed entries before the WAL has synced them.
+    pub(crate) fn allow_early_apply(&mut self) {
+        self.early_apply.is_allowed = true;
+    }
+
     /// Advances the core's clock. The driver must call this at the start of every iteration, not
-    /// only on ticks. Otherwise a timer that starts after a disk stall would use a stale clock and
+    /// only on ticks. Otherwise a timer that starts after a pause would use a stale clock and
     /// fire early.
     pub fn at(&mut self, now_ms: u64) {
         self.facts.now_ms = self.facts.now_ms.max(now_ms);
@@ -171,11 +179,12 @@ impl<M: StateMachine> Core<M> {
             Action::RetainLogs { ms, bytes } => self.trimmer.set_retention(ms, bytes),
             Action::SetLeaderPriority(priority) => self.set_priority(priority),
             Action::LimitWaitingWrites(bytes) => self.facts.config.waiting_bytes_max = bytes,
+            Action::Delayed { by, ms } => self.health.on_delay(&self.facts, by, ms),
             Action::HandOver => self.hand_over(),
             Action::Stop => self.stop(),
 
             // From the WAL worker.
-            Action::Persisted { batch } => self.facts.host.persisted(batch),
+            Action::Persisted { batch } => self.on_persisted(batch),
             Action::EntriesRead { group, purpose, from, entries } => {
                 self.facts.host.step(group, Input::EntriesRead { purpose, from, entries });
             }
@@ -183,7 +192,7 @@ impl<M: StateMachine> Core<M> {
                 self.answer_entries(token, group, entries)
             }
             Action::WalMeasured { space, is_blocked } => {
-                self.disk.on_wal_measured(space, is_blocked);
+                self.disk.on_wal_measured(space, is_blocked, self.facts.host.unsynced_bytes());
                 self.review_disk();
             }
 
@@ -191,6 +200,9 @@ impl<M: StateMachine> Core<M> {
             Action::Applied { batch } => self.on_applied(*batch),
             Action::Compacted { answered } => {
                 answered.into_iter().for_each(|entry| self.answer_applied(entry))
+            }
+            Action::CheckpointAwaitsWal => {
+                self.early_apply.on_checkpoint_begun(&self.facts, &mut self.decisions)
             }
             Action::CheckpointDone { held } => self.on_checkpoint(held),
             Action::VersionPrepared { version } => {
@@ -287,6 +299,8 @@ impl<M: StateMachine> Core<M> {
                 }
             }
 
+            // These would pile up behind a disk that hangs.
+            Decision::Wal(WalJob::Repair(job)) if job.is_repeated() && self.is_wal_hung() => {}
             Decision::Wal(job) => self.emit(Effect::Log(job)),
             Decision::Store(job) => self.emit(Effect::Store(job)),
             Decision::Apply(job) => self.emit(Effect::State(job)),
@@ -317,6 +331,10 @@ impl<M: StateMachine> Core<M> {
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
         self.resend_lost();
 
+        // A checkpoint that waits for a full WAL could not free space, nor could it end a stop.
+        self.facts.host.applies_early =
+            self.early_apply.is_allowed && !self.is_disk_short() && !self.is_leaving();
+
         // Handling Raft's output can create more input for Raft; for example, a new leader unblocks
         // waiting requests. So repeat until there is no output. This terminates, because a proposal
         // or read that Raft drops is not retried before the next tick or leader change.
@@ -330,9 +348,15 @@ impl<M: StateMachine> Core<M> {
         self.finish_stop();
         self.write_batch();
 
+        let stop_reason = self.shutdown.take_reason();
+        if stop_reason.is_some() {
+            self.early_apply.before_stop(&self.facts, &mut self.decisions);
+            self.carry_out();
+        }
+
         let mut effects = std::mem::take(&mut self.out);
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
-        effects.extend(self.shutdown.take_reason().map(Effect::Stop));
+        effects.extend(stop_reason.map(Effect::Stop));
         if !effects.is_empty() || !self.roles.is_empty() {
             let roles = std::mem::take(&mut self.roles);
             effects.push(Effect::Roles { roles, stepped: self.facts.host.take_stepped() });
@@ -350,6 +374,21 @@ impl<M: StateMachine> Core<M> {
         self.positions.on_batch(&self.facts, &sealed.batch.records, &mut self.decisions);
         self.emit(Effect::Log(WalJob::Write(sealed)));
         self.carry_out();
+    }
+
+    fn is_wal_hung(&self) -> bool {
+        self.facts.host.is_wal_stalled() && !self.disk.is_wal_blocked()
+    }
+
+    fn on_persisted(&mut self, batch: BatchId) {
+        let was_behind = self.facts.is_wal_behind();
+        self.facts.host.persisted(batch);
+
+        self.early_apply.on_synced(&self.facts, &mut self.decisions);
+        self.carry_out();
+        if was_behind {
+            self.release_throttled();
+        }
     }
 
     /// Asserts the invariants that hold after every iteration. This is linear in the number of

@@ -21,6 +21,9 @@ impl<M: StateMachine> Core<M> {
             self.weights.on_committed(&self.facts, job.group, &job.entries);
         }
 
+        self.early_apply.before_apply(&self.facts, &mut self.decisions);
+        self.carry_out();
+
         // The iteration's other effects are few.
         self.out.reserve(output.applies.len() + 6);
         self.out.extend(output.applies.into_iter().map(ApplyWorkerJob::Apply).map(Effect::State));

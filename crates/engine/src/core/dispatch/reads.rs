@@ -10,7 +10,7 @@ use crate::core::effect::Effect;
 use crate::core::reads::{Reader, Waiting};
 use crate::effects::jobs::WalJob;
 use crate::extension::{CoreHooks, ReaderOf};
-use crate::types::{Entry, Error, GroupId, LogIndex};
+use crate::types::{Entry, Error, GroupId, LogIndex, limits};
 use quorate_raft::Input;
 
 impl<M: StateMachine> Core<M> {
@@ -142,13 +142,19 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Reads applied entries from the WAL for a client.
+    /// Reads applied entries for a client.
     pub(super) fn read_applied(&mut self, token: Token, group: GroupId, from: LogIndex) {
         // Use Raft's applied index. The applier's is higher while an installed snapshot is not yet
         // durable, and the log may then hold entries below it that were never committed.
         match self.status(group).filter(|raft| raft.start < from && from <= raft.applied) {
+            Some(raft) if from > raft.persisted || self.is_wal_hung() => {
+                let replica = self.facts.replica(group);
+                let entries = replica.cached_entries(from, raft.applied, limits::APPEND_BYTES_MAX);
+                self.answer_entries(token, group, entries);
+            }
             Some(raft) => {
-                let read = WalJob::ReadApplied { token: token.0, group, from, to: raft.applied };
+                let to = raft.applied.min(raft.persisted);
+                let read = WalJob::ReadApplied { token: token.0, group, from, to };
                 self.out.push(Effect::Log(read));
             }
             None => self.answer_entries(token, group, Vec::new()),

@@ -15,7 +15,7 @@ use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
 use crate::repair::{
     ApplyRepairJob, RepairAction, RepairMessage, ScrubConfig, StoreRepairJob, WalRepairJob,
 };
-use crate::types::{GroupId, LogIndex, NodeId, Term};
+use crate::types::{GroupId, LogIndex, NodeId, Term, limits};
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_raft::{Damage, Input};
@@ -75,9 +75,16 @@ impl<M: StateMachine> Core<M> {
                     repair.store.on_quarantined(facts, group, can_reopen, out);
                 }
             }
-            RepairAction::ReplayWanted { group, from, to } => {
-                out.on_wal_worker(WalRepairJob::ReadForReplay { group, from, to })
-            }
+            RepairAction::ReplayWanted { group, from, to } => match facts.host.replica(group) {
+                Some(replica) if from > replica.persisted() => {
+                    let entries = replica.cached_entries(from, to, limits::APPEND_BYTES_MAX);
+                    out.on_apply_worker(ApplyRepairJob::Replay(group, entries))
+                }
+                replica => {
+                    let to = replica.map_or(to, |replica| to.min(replica.persisted()));
+                    out.on_wal_worker(WalRepairJob::ReadForReplay { group, from, to })
+                }
+            },
             RepairAction::ReadForReplay(group, entries) => {
                 out.on_apply_worker(ApplyRepairJob::Replay(group, entries))
             }

@@ -101,6 +101,8 @@ impl<M: StateMachine> Core<M> {
         match &mut message.body {
             MessageBody::TimeoutNow => !self.disk.is_full(),
             MessageBody::Propose { data } => self.disk_admits_forwarded(group, data),
+            // A rejection would make the leader send the entries again and again.
+            MessageBody::Append { .. } if self.facts.is_wal_behind() => false,
             MessageBody::Append { commit, entries, .. } if !entries.is_empty() => {
                 self.disk_admits_entries(group, *commit, entries)
             }
@@ -169,7 +171,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    fn is_disk_short(&self) -> bool {
+    pub(super) fn is_disk_short(&self) -> bool {
         !self.disk.has_spare(&self.facts, self.proposals.pending_bytes())
     }
 
@@ -198,6 +200,9 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn defragment(&mut self, token: Token) {
         if self.is_leaving() {
             self.reply(token, Err(Error::Stopped));
+        } else if self.disk.is_wal_blocked() && self.facts.is_ahead_of_wal() {
+            // Its checkpoints would wait for the WAL, and that waits for space.
+            self.reply(token, Err(Error::NoSpace));
         } else if self.disk.defragmentation.begin(token) {
             self.emit(Effect::State(ApplyWorkerJob::Defragment));
         } else {

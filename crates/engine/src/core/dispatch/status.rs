@@ -189,6 +189,19 @@ impl<M: StateMachine> Core<M> {
         self.fetches.contains(group)
     }
 
+    /// Returns whether this member will hand the group over as soon as a voter is ready for that.
+    #[cfg(any(test, feature = "inside"))]
+    #[doc(hidden)]
+    pub fn awaits_successor(&self, group: GroupId) -> bool {
+        self.leadership.transfers.is_waiting(group)
+    }
+
+    #[cfg(any(test, feature = "inside"))]
+    #[doc(hidden)]
+    pub fn is_impaired(&self) -> bool {
+        self.health.impairment().is_some()
+    }
+
     /// Returns whether this member's replica of the group is quiesced.
     #[cfg(any(test, feature = "inside"))]
     pub fn is_quiesced(&self, group: GroupId) -> bool {

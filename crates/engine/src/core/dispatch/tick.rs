@@ -55,6 +55,7 @@ impl<M: StateMachine> Core<M> {
             self.facts.host.tick();
         }
 
+        self.tick_health();
         self.remove_cancelled();
         self.time_out_requests();
 

@@ -82,6 +82,13 @@ impl Leadership {
         }
     }
 
+    /// Returns whether `member` is a voter that wants to lead, and has not kept losing the group.
+    pub fn is_willing(&self, facts: &Facts, group: &GroupState, member: NodeId) -> bool {
+        group.conf.voters.contains(&member)
+            && self.candidacies.rank(facts, group.id(), member) > Rank::Tiebreaker
+            && facts.now_ms >= self.history.waits_until_ms(facts, group, member)
+    }
+
     /// Handles a change of the group's leader, which was `before`. `group.led_since_ms` must still be
     /// the time at which the last leader took over.
     pub fn on_leader_changed(&mut self, facts: &Facts, group: &GroupState, before: NodeId) {

@@ -134,6 +134,11 @@ impl Transfers {
         self.to_review.pop_first()
     }
 
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_waiting(&self, group: GroupId) -> bool {
+        self.waiting.contains_key(&group)
+    }
+
     /// Returns the index that a successor must have reached, if the group has been waiting for one.
     pub(super) fn index_to_reach(&self, group: GroupId) -> Option<LogIndex> {
         self.waiting.get(&group).map(|target| target.index)

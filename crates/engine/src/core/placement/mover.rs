@@ -117,7 +117,7 @@ fn change_voters(
     needed: LogIndex,
 ) -> Option<MoveStep> {
     let followers =
-        status.progress.iter().filter(|peer| peer.matched >= needed && facts.is_present(peer.id));
+        status.progress.iter().filter(|peer| peer.matched >= needed && facts.works(peer.id));
     let replicas = followers.map(|peer| peer.id).chain([status.id]);
     let caught_up: Members = replicas.filter(|id| target.contains(id)).collect();
 

@@ -27,8 +27,8 @@ const FORGOTTEN_PER_TICK: usize = 64;
 pub struct Moves {
     /// The moves of the groups that this member leads.
     movers: BTreeMap<GroupId, Mover>,
-    /// Since when each absent member has been silent. Tracked only while this member leads the root
-    /// group.
+    /// Since when each absent member has been silent or hung. Tracked only while this member leads the
+    /// root group.
     absent_since_ms: BTreeMap<NodeId, u64>,
     /// Set if the move planner's last run found nothing to move. It holds that run's inputs: (the
     /// unreachable members, those unreachable for at least `CoreConfig::lost_ms`). Planning is
@@ -78,7 +78,7 @@ impl Moves {
         }
 
         let members = facts.cluster.members.keys().copied();
-        let absent: Members = members.filter(|id| !facts.is_present(*id)).collect();
+        let absent: Members = members.filter(|id| !facts.works(*id)).collect();
         self.absent_since_ms.retain(|id, _| absent.contains(id));
         let is_lost = |id: &NodeId| {
             let since_ms = *self.absent_since_ms.entry(*id).or_insert(facts.now_ms);

@@ -46,7 +46,7 @@ impl<Q, A> Proposals<Q, A> {
             Term::ZERO => replica.leads_from().is_none() || replica.is_transferring_leadership(),
             _ => replica.is_transferring_leadership(),
         };
-        is_kept || facts.is_store_behind()
+        is_kept || facts.is_disk_behind()
     }
 
     /// Queues a forwarded proposal for the end of this iteration.
@@ -75,7 +75,7 @@ impl<Q, A> Proposals<Q, A> {
     /// whether it has queued any.
     pub fn release_forwarded(&mut self, facts: &Facts, group: GroupId) -> bool {
         let Some(mut queue) = self.forwarded.held.remove(&group) else { return false };
-        let accepts = !facts.is_store_behind()
+        let accepts = !facts.is_disk_behind()
             && facts.host.replica(group).is_some_and(|replica| {
                 !replica.leader().is_none() && !replica.is_transferring_leadership()
             });

@@ -124,7 +124,7 @@ impl<Q, A> Proposals<Q, A> {
 
         let is_client_write =
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
-        if is_client_write && facts.is_store_behind() {
+        if is_client_write && facts.is_disk_behind() {
             self.throttled.insert(group.id());
             queue.park(seq);
             return Route::Queued;
@@ -242,7 +242,7 @@ impl<Q, A> Proposals<Q, A> {
 
     /// Returns the groups whose writes were parked because of back-pressure, once the store has caught up.
     pub fn take_throttled(&mut self, facts: &Facts) -> Vec<GroupId> {
-        if self.throttled.is_empty() || facts.is_store_behind() {
+        if self.throttled.is_empty() || facts.is_disk_behind() {
             return Vec::new();
         }
         std::mem::take(&mut self.throttled).into_iter().collect()

@@ -140,6 +140,8 @@ impl Repair {
             crate::repair::RepairMessage::SnapshotRequest { group: id, at_least: LogIndex::ZERO };
         let mut sources = facts.other_replicas(group);
         sources.retain(|id| facts.is_connected(*id) && facts.may_send_repair(*id, &request));
+        // One that does not work is asked last, because it may still have the only intact copy.
+        sources.sort_by_key(|id| !facts.works(*id));
 
         let is_quarantined = self.store.quarantined_since_ms(id).is_some();
         let trimmed = self.log.trimmed_by_peer(id);

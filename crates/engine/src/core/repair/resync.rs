@@ -118,8 +118,8 @@ impl Resyncs {
         if now_ms >= resync.ask_at_ms && !subject.is_fetching && !need.sources.is_empty() {
             probe("repair/snapshot-requested");
             resync.ask_at_ms = now_ms + retry_ms(facts);
-            resync.requests += 1;
             let peer = source.unwrap_or(need.sources[resync.requests % need.sources.len()]);
+            resync.requests += 1;
             out.send_repair(
                 peer,
                 RepairMessage::SnapshotRequest { group, at_least: need.at_least },
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn without_an_offer_the_replica_keeps_applying_and_asks_the_peers_in_turn() {
         let mut it = Damaged::led_by(SOURCE);
-        for expected in [MEMBERS[1], MEMBERS[2], MEMBERS[1]] {
+        for expected in [MEMBERS[2], MEMBERS[1], MEMBERS[2]] {
             it.facts.now_ms += retry_ms(&it.facts);
             assert!(it.review());
             assert!(it.review());

@@ -1,45 +1,56 @@
-//! The task that drives the core and the WAL worker.
+//! The threads that drive the core and the WAL worker.
 //!
-//! The task waits for its own fdatasync. The next batch accumulates in the mailbox meanwhile, so the
-//! disk's latency provides the batching, and a batch needs no wake-up of another thread. Messages to
-//! followers are sent before the write. A leader whose disk stalls stops sending heartbeats, and is
-//! replaced.
+//! The core never waits for a disk, yet a lone write wakes no second thread. That is because the threads
+//! are alike, and pass the core on instead of the work:
+//!
+//! ```text
+//!   thread 1   ─ step ─ write and sync ──────────── step ─ apply ─ step ─
+//!   thread 2   ·············· step ··· step ······························
+//!                             ▲ a read ▲ a tick
+//! ```
+//!
+//! The thread that has claimed the core's mailbox steps the core (`driver`). It gives up its claim before
+//! it runs the WAL's jobs (`wal_jobs`), or applies a command, which may need a cold page. Only an input
+//! that arrives meanwhile wakes another thread.
+
+mod driver;
+mod wal_jobs;
 
 use super::apply_threads::InlineApply;
 use super::{LogEnds, Router};
 use crate::core::Core;
-use crate::effects::action::Action;
-use crate::effects::effect::Effect;
-use crate::io::tasks::wait_for_disk;
-use crate::io::{TaskHandle, TaskKind, biased_select};
-use crate::multiraft::output::{SoftState, Stepped};
-use crate::runtime::disk_stalls::DiskUser;
+use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
+use crate::runtime::Frontend;
 use crate::runtime::shared::{ExitReason, lock};
-use crate::runtime::wake_queue::WakeBatch;
-use crate::runtime::{Frontend, Observation};
-use crate::types::{GroupId, StorageError};
+use crate::types::StorageError;
 use crate::workers::apply::ApplyWorkerJob;
-use crate::workers::wal::{Maintenance, WalJob, WalWorker};
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use crate::workers::wal::WalWorker;
+use driver::Driver;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::AcqRel, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use wal_jobs::WalJobs;
 
-/// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
-const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL maintenance, which preallocates segment files, is skipped in any tick in which at least this
-/// many bytes were appended. Under such a load, the appends themselves allocate segments, and old
-/// segments soon become available for reuse.
-const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
+/// One may wait for the WAL and one for a cold page, and that leaves one for the core.
+const THREADS: usize = 3;
 
-struct CoreTask<F: Frontend> {
+/// What the threads share.
+struct CoreThreads<F: Frontend> {
     router: Router<F>,
-    core: Core<F::Machine>,
-    inbox: Vec<Action<F::Machine>>,
-    log: WalWorker,
+    /// Only the thread that has claimed the mailbox locks this.
+    driver: Mutex<Driver<F>>,
+    wal: WalJobs,
     apply: InlineApply<F>,
+    tick: Duration,
+    /// When the next tick is due, as a `Mono`.
+    next_tick: AtomicU64,
+    /// The longest time since the last tick by which a sleeping thread has missed its timer.
+    overslept_ms: AtomicU64,
+    running: AtomicUsize,
+    log_ends: LogEnds,
 }
 
-/// Starts the core task.
+/// Starts the threads.
 pub(super) fn spawn<F: Frontend>(
     router: &Router<F>,
     core: Core<F::Machine>,
@@ -47,192 +58,117 @@ pub(super) fn spawn<F: Frontend>(
     apply: InlineApply<F>,
     log_ends: LogEnds,
 ) -> Vec<TaskHandle> {
-    let task = CoreTask { router: router.clone(), core, inbox: Vec::new(), log: worker, apply };
-    vec![router.shared.io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(task.run(log_ends)))]
+    let io = &router.shared.io;
+    let threads = Arc::new(CoreThreads {
+        router: router.clone(),
+        tick: Duration::from_millis(core.config().tick_ms),
+        driver: Mutex::new(Driver::new(core)),
+        wal: WalJobs::new(worker),
+        apply,
+        next_tick: AtomicU64::new(io.clock.now().0),
+        overslept_ms: AtomicU64::new(0),
+        running: AtomicUsize::new(THREADS),
+        log_ends,
+    });
+
+    let start = |_| io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(threads.clone().run()));
+    (0..THREADS).map(start).collect()
 }
 
-impl<F: Frontend> CoreTask<F> {
-    async fn run(mut self, log_ends: LogEnds) {
+impl<F: Frontend> CoreThreads<F> {
+    async fn run(self: Arc<Self>) {
+        let shared = &self.router.shared;
         if let Err(error) = self.run_loop().await {
             tracing::error!(error = %error, "WAL operation failed; stopping the member");
-            self.router.shared.end(ExitReason::Storage(error));
+            shared.end(ExitReason::Storage(error));
         }
-        self.router.shared.state.send(ApplyWorkerJob::Stop);
-        let end = |group| Some((group, self.core.logged(group)?.1));
-        *lock(&log_ends) = self.core.group_ids().filter_map(end).collect();
+
+        if self.running.fetch_sub(1, AcqRel) == 1 {
+            shared.state.send(ApplyWorkerJob::Stop);
+            let log_ends = lock(&self.driver).log_ends();
+            *lock(&self.log_ends) = log_ends;
+        }
     }
 
-    async fn run_loop(&mut self) -> Result<(), StorageError> {
-        let shared = self.router.shared.clone();
-        let clock = &shared.io.clock;
-        let tick = Duration::from_millis(self.core.config().tick_ms);
-        let mut next_tick = clock.now();
-        let mut appended = 0;
-        // Whether to start the next iteration without waiting for an action or a tick. The flag is
-        // set after any iteration that produced effects. Those effects may include WAL jobs, whose
-        // results bypass the core's queue. The core needs another iteration to act on such results.
-        let mut is_busy = false;
+    async fn run_loop(&self) -> Result<(), StorageError> {
+        let shared = &self.router.shared;
+        let mut has_claim = shared.core.claim();
 
         while !shared.is_stopping() {
-            if !is_busy && shared.core.is_empty() {
-                biased_select! {
-                    () = shared.core.filled() => {},
-                    () = clock.sleep_until(next_tick) => {},
-                }
+            if has_claim {
+                has_claim = self.take_turn().await?;
+            } else {
+                self.wait_for_input().await;
+                has_claim = shared.core.claim();
             }
+        }
+        Ok(())
+    }
 
+    /// Runs one iteration of the core, and the work that results. Returns whether this thread has the claim
+    /// for another.
+    async fn take_turn(&self) -> Result<bool, StorageError> {
+        let mailbox = &self.router.shared.core;
+        let mut has_claim = true;
+
+        let applies = lock(&self.driver).iterate(self);
+        if let Some(job) = self.apply.take_or_queue(applies) {
+            mailbox.release();
+            has_claim = false;
+            job.run(|| has_claim = mailbox.claim());
+        }
+
+        if let Some(wal) = self.wal.borrow() {
+            if has_claim {
+                mailbox.release();
+            }
+            return self.wal.run(wal, &self.router).await;
+        }
+
+        if has_claim && mailbox.is_empty() {
+            mailbox.release();
+            return Ok(false);
+        }
+        Ok(has_claim)
+    }
+
+    /// Waits until the core has an input or a tick, or the member stops.
+    async fn wait_for_input(&self) {
+        let shared = &self.router.shared;
+        let clock = &shared.io.clock;
+
+        loop {
+            let wake_at = self.next_wake_up(clock.now());
+            let has_input = biased_select! {
+                () = shared.core.filled() => true,
+                () = shared.stopping() => true,
+                () = clock.sleep_until(wake_at) => false,
+            };
+
+            // Unlike a late tick, this shows a lack of CPU time whatever the core's load is.
             let now = clock.now();
-            // Update the core's clock and run a due tick before handling the queued actions, so
-            // that heartbeats go out even under load. The clock is updated in every iteration,
-            // because request deadlines and the extension's timers start from it.
-            self.core.at(now.0 / 1_000_000);
-            self.router.idle_threads.wake_if_stalled(&shared, now);
-            let is_tick = now >= next_tick;
-            if is_tick {
-                let late = now - next_tick;
-                if late > tick && self.core.leads_others(GroupId::ROOT) {
-                    F::observe(&shared, Observation::HeartbeatLate(tick, tick + late));
-                }
-                self.core.handle(Action::Tick { now_ms: now.0 / 1_000_000 });
-                // Ticks that were missed while the disk was slow are skipped.
-                next_tick = now + tick;
+            if now > wake_at {
+                self.overslept_ms.fetch_max((now - wake_at).as_millis() as u64, Relaxed);
             }
 
-            is_busy = self.iterate().await?;
-            self.run_wal_jobs().await?;
-            shared.iterations.fetch_add(1, Ordering::Relaxed);
-
-            if is_tick {
-                shared.repairs.tick();
-                F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
-                let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
-                self.maintain_wal(appended - before).await?;
+            if has_input || now.0 >= self.next_tick.load(Relaxed) {
+                return;
             }
         }
-        Ok(())
     }
 
-    /// Handles the queued actions, and executes their effects except for the WAL jobs. Returns whether
-    /// there were any effects.
-    async fn iterate(&mut self) -> Result<bool, StorageError> {
-        self.router.shared.core.take(&mut self.inbox);
-        for action in self.inbox.drain(..) {
-            self.core.handle(action);
+    fn next_wake_up(&self, now: Mono) -> Mono {
+        // If the tick is already due, the thread that has the claim will probably run it.
+        let next_tick = Mono(self.next_tick.load(Relaxed));
+        if now >= next_tick {
+            return now + self.tick / 10;
         }
 
-        let effects = self.core.end_iteration();
-        let has_effects = !effects.is_empty();
-        let mut answered = WakeBatch::default();
-        let mut applies = Vec::new();
-        for effect in effects {
-            // The apply jobs are consecutive, and wake their thread once.
-            if !matches!(effect, Effect::State(ApplyWorkerJob::Apply(_))) && !applies.is_empty() {
-                self.apply.run_or_queue(std::mem::take(&mut applies));
-            }
-            match effect {
-                Effect::State(job @ ApplyWorkerJob::Apply(_)) => applies.push(job),
-                Effect::Log(job) => self.log.add(job),
-                Effect::Roles { roles, stepped } => {
-                    // The reports that came with the votes must outlast the new leader's entries.
-                    if roles.iter().any(|soft| !soft.leader.is_none()) {
-                        self.router.save_history(DiskUser::Core).await?;
-                    }
-                    self.publish_roles(&roles, &stepped);
-                }
-                effect => {
-                    if let Effect::Stop(_) = &effect {
-                        answered.wake();
-                        self.run_wal_jobs().await?;
-                    }
-                    self.router.execute(effect, &mut answered);
-                }
-            }
-        }
-
-        self.apply.run_or_queue(applies);
-        answered.wake();
-        Ok(has_effects)
-    }
-
-    /// Runs the pending WAL jobs, and passes their results to the core.
-    async fn run_wal_jobs(&mut self) -> Result<(), StorageError> {
-        let shared = &self.router.shared;
-        while let Some(job) = self.log.next() {
-            let is_write = matches!(job, WalJob::Write(_));
-            let is_sync = matches!(job, WalJob::Sync(_));
-            let began = shared.io.clock.now();
-            let bytes_before = self.log.wal.appended_bytes();
-
-            let operation = shared.disk_stalls.begin(DiskUser::WalWorker);
-            let result = self.log.step()?;
-            wait_for_disk(&*shared.io.tasks).await;
-            drop(operation);
-
-            let took = shared.io.clock.now() - began;
-            if is_write {
-                let written = self.log.wal.appended_bytes() - bytes_before;
-                F::observe(shared, Observation::WalWritten(took, written));
-            } else if is_sync {
-                F::observe(shared, Observation::WalSynced(took));
-            }
-            if let Some(result) = result {
-                self.core.handle(result);
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
-    /// appended since the last call. Does nothing while the root group has no leader, because there
-    /// are no writes then and maintenance would delay the election.
-    async fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
-        if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
-            return Ok(());
-        }
-        let steps = match bytes {
-            0 => WAL_UPKEEP_STEPS_PER_TICK,
-            1..BUSY_BYTES_PER_TICK => 1,
-            _ => 0,
-        };
-        for _ in 0..steps {
-            if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
-                break;
-            }
-
-            let _operation = self.router.shared.disk_stalls.begin(DiskUser::WalWorker);
-            if let Maintenance::NoRoom(error) = self.log.maintain()? {
-                tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
-            }
-            wait_for_disk(&*self.router.shared.io.tasks).await;
-        }
-        Ok(())
-    }
-
-    /// Publishes leaders, terms and commit indexes to the client tasks.
-    fn publish_roles(&self, roles: &[SoftState], stepped: &BTreeMap<GroupId, Stepped>) {
-        let shared = &self.router.shared;
-        shared.update_statuses(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
-            if soft.leader.is_none() && shown.leader.load(Ordering::Relaxed) != 0 {
-                shared.leader_lost_at.store(shared.io.clock.now().0, Ordering::Release);
-            }
-            let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
-            // As in etcd, the loss of a leader does not count, or an election would count twice.
-            if before != soft.leader.0 && !soft.leader.is_none() {
-                shown.leader_changes.fetch_add(1, Ordering::Relaxed);
-            }
-            shown.term.store(soft.term.0, Ordering::Release);
-        });
-        for soft in roles {
-            F::observe(shared, Observation::GroupChanged(Some(soft.group)));
-        }
-
-        shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
-            shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // The `alone` flag says that this member is the group's only replica, and lets reads
-            // skip the read index. The flag must be cleared before a second replica appears. So
-            // update it here, before the apply task can make a configuration change visible.
-            let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
-            shown.alone.store(is_alone, Ordering::Release);
-        });
+        // A CPU quota can stop the process at the very rate of the ticks, which are then all on time.
+        // So one more wake-up falls between two of them, each time in another place.
+        let tick_ns = self.tick.as_nanos() as u64;
+        let fifths = 1 + next_tick.0 / tick_ns % 4;
+        let sample = Mono(next_tick.0.saturating_sub(tick_ns * fifths / 5));
+        if now < sample { sample } else { next_tick }
     }
 }

@@ -51,6 +51,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
             // `begin` has loaded the group.
             ApplyWorkerJob::Unfold(_) => {}
+            // `add` has recorded the news.
+            ApplyWorkerJob::FollowWal(_) => {}
             ApplyWorkerJob::Saved(done) => {
                 self.review_shrinking(now_ms);
                 let (outcome, visited) = self.applier.end_checkpoint(&done)?;

@@ -1,4 +1,4 @@
-//! Lets the core's thread apply a lone, small command itself, while all apply threads are idle.
+//! Lets one of the core's threads apply a lone, small command itself, while all apply threads are idle.
 //!
 //! Waking an apply thread, which then wakes the core again, takes longer than applying such a command.
 
@@ -7,33 +7,42 @@ use crate::io::Mono;
 use crate::runtime::{Frontend, Observation};
 use crate::workers::apply::{ApplyWorkerJob, Choice};
 use quorate_raft::probes::probe;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// A command that takes longer than this has waited for the disk or woken many watchers. The core then
-/// applies nothing for `PAUSE_FACTOR` times as long.
+/// A command that takes longer than this has waited for the disk or woken many watchers. The core's
+/// threads then apply nothing for `PAUSE_FACTOR` times as long, because they have the WAL to write.
 const SLOW: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 50;
 
 pub(in crate::runtime::tasks) struct InlineApply<F: Frontend> {
     thread: ApplyThread<F>,
     common: Arc<Mutex<Common<F>>>,
-    paused_until: Mono,
+    /// A `Mono`.
+    paused_until: AtomicU64,
+}
+
+/// The apply worker with its only job. The lock keeps later jobs behind that one.
+pub(in crate::runtime::tasks) struct InlineJob<'a, F: Frontend> {
+    apply: &'a InlineApply<F>,
+    common: MutexGuard<'a, Common<F>>,
+    began: Mono,
 }
 
 impl<F: Frontend> InlineApply<F> {
     pub(super) fn new(thread: ApplyThread<F>, common: Arc<Mutex<Common<F>>>) -> InlineApply<F> {
-        InlineApply { thread, common, paused_until: Mono(0) }
+        InlineApply { thread, common, paused_until: AtomicU64::new(0) }
     }
 
-    /// Runs the apply jobs of one iteration, or queues them for the apply threads.
-    pub fn run_or_queue(&mut self, mut jobs: Vec<ApplyWorkerJob>) {
+    /// Queues the jobs of one iteration for the apply threads, unless the caller should run them.
+    pub fn take_or_queue(&self, mut jobs: Vec<ApplyWorkerJob>) -> Option<InlineJob<'_, F>> {
         let shared = &self.thread.router.shared;
         if let [ApplyWorkerJob::Apply(job)] = &jobs[..]
             && F::is_quick(shared, job)
             && let began = self.thread.now()
-            && began >= self.paused_until
+            && began.0 >= self.paused_until.load(Relaxed)
             && let Ok(mut common) = self.common.try_lock()
             && common.idle == common.threads
             && common.worker.waiting() == 0
@@ -41,24 +50,33 @@ impl<F: Frontend> InlineApply<F> {
             && shared.state.is_empty()
         {
             common.worker.add(jobs.remove(0));
-            if self.run(common, began).is_none() {
-                self.thread.router.idle_threads.timer_moved.notify_one();
-            }
+            return Some(InlineJob { apply: self, common, began });
+        }
 
-            // The core must not be held up, so stop applying here for a while after a slow job.
-            let took = self.thread.now() - began;
-            if took > SLOW {
-                self.paused_until = began + took * PAUSE_FACTOR;
-            }
-        } else if !jobs.is_empty() {
+        if !jobs.is_empty() {
             shared.state.send_all(jobs);
+        }
+        None
+    }
+}
+
+impl<F: Frontend> InlineJob<'_, F> {
+    /// Runs the job. `before_publishing` is called once nothing needs the disk any more.
+    pub fn run(self, before_publishing: impl FnOnce()) {
+        let InlineJob { apply, began, .. } = self;
+        if self.step(before_publishing).is_none() {
+            apply.thread.router.idle_threads.timer_moved.notify_one();
+        }
+
+        let took = apply.thread.now() - began;
+        if took > SLOW {
+            apply.paused_until.store((began + took * PAUSE_FACTOR).0, Relaxed);
         }
     }
 
-    /// Runs the worker's only job. It keeps the lock, so that the core never waits for it. Returns
-    /// `None` if an apply thread must look at the worker.
-    fn run(&self, mut common: MutexGuard<'_, Common<F>>, began: Mono) -> Option<()> {
-        let thread = &self.thread;
+    /// Returns `None` if an apply thread must look at the worker.
+    fn step(self, before_publishing: impl FnOnce()) -> Option<()> {
+        let InlineJob { apply: InlineApply { thread, .. }, mut common, began } = self;
         let now_ms = millis(began);
         let listens_until = common.listens_until?;
         let worker = &mut common.worker;
@@ -79,6 +97,7 @@ impl<F: Frontend> InlineApply<F> {
 
         let may_sleep =
             worker.choose(now_ms).is_none() && worker.wake_at_ms() >= millis(listens_until);
+        before_publishing();
         thread.publish(common, effects, began);
         may_sleep.then_some(())
     }

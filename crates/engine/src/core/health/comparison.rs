@@ -1,0 +1,50 @@
+//! Decides whether one member is clearly slower than another.
+
+use crate::core::facts::Facts;
+use crate::multiraft::wire::{Delays, HealthReport};
+use crate::types::health::Resource;
+
+/// A member's repeated waits must be this many times as long as another's single worst one.
+const CLEAR_FACTOR: u64 = 4;
+
+/// Returns what makes `member` clearly slower than `other`. If each is slower in something, the more
+/// harmful resource decides, so at most one of two members finds itself slower.
+pub fn slower_by(facts: &Facts, member: &HealthReport, other: &HealthReport) -> Option<Resource> {
+    for resource in Resource::ALL {
+        let is_slower = waits_longer(facts, resource, member, other);
+        let is_faster = waits_longer(facts, resource, other, member);
+        if is_slower != is_faster {
+            return is_slower.then_some(resource);
+        }
+    }
+    None
+}
+
+/// Returns the disk on which `member` has been waiting for so long that it counts as hung.
+pub fn hung_disk(facts: &Facts, member: &HealthReport) -> Option<Resource> {
+    let disks = [(Resource::Wal, member.wal), (Resource::Store, member.store)];
+    let is_hung = |(_, delays): &(_, Delays)| delays.repeated_ms >= 2 * facts.election_ms();
+    disks.into_iter().find(is_hung).map(|(disk, _)| disk)
+}
+
+pub fn waits_longer(
+    facts: &Facts,
+    resource: Resource,
+    own: &HealthReport,
+    other: &HealthReport,
+) -> bool {
+    let threshold_ms = facts.config.scaled_ms(resource.threshold_ms());
+    let exceeds = |own: Delays, other: Delays| {
+        own.repeated_ms >= threshold_ms && own.repeated_ms / CLEAR_FACTOR >= other.worst_ms
+    };
+
+    match resource {
+        Resource::Cpu => exceeds(own.cpu, other.cpu),
+        Resource::Store => exceeds(own.store, other.store),
+        Resource::Wal => exceeds(own.wal, other.wal),
+        // The link between the two says nothing about which is at fault. Their links to a third do.
+        Resource::Links => own.links.iter().any(|(third, delays)| {
+            other.links.iter().any(|(id, others)| id == third && exceeds(*delays, *others))
+        }),
+    }
+}

@@ -1,0 +1,310 @@
+//! Finds out whether this member is *impaired*: clearly slower than another one.
+//!
+//! Each member records how long it waits for the CPU, its two disks and its links, and reports that to
+//! its peers on every tick. The verdict is a comparison, so members that are equally slow are not
+//! impaired. It is only a hint about who should lead and serve, on which no safety depends.
+
+mod comparison;
+mod peer;
+mod symptoms;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use super::decision::Decisions;
+use super::events::Event;
+use super::facts::Facts;
+use crate::multiraft::wire::{HealthReport, NodeMessage};
+use crate::types::health::{Resource, Symptom, Verdicts};
+use crate::types::version::ClusterVersion;
+use crate::types::{ConfState, GroupId, LogIndex, NodeId};
+use comparison::{hung_disk, slower_by, waits_longer};
+use peer::{Peer, SILENT_MS};
+use quorate_raft::quorum;
+use std::collections::BTreeMap;
+use symptoms::Symptoms;
+use window::Window;
+
+/// An impairment ends once no peer has been clearly faster for this many election timeouts. It thus
+/// lasts between the stalls of a disk that stutters.
+const RECOVERY_ELECTIONS: u64 = 5;
+/// The election timeouts after a takeover in which the waits of both members must have changed, if the
+/// load has caused them. The old leader's take longest, because they must leave its window.
+const TAKEOVER_ELECTIONS: u64 = 12;
+/// A bad disk blocks its member once the unsaved writes fill this much of their limit. The rest is for
+/// the requests that have already begun.
+const BLOCKING_PERCENT: u64 = 75;
+/// Writes are stuck if none has advanced for this many election timeouts. A change of leader takes less.
+const STUCK_ELECTIONS: u64 = 3;
+
+#[derive(Debug, Default)]
+pub struct Health {
+    cpu: Window,
+    store: Window,
+    wal: Window,
+    peers: BTreeMap<NodeId, Peer>,
+    impairment: Option<Impairment>,
+    takeover: Option<Takeover>,
+    /// The disk that has last blocked this member, and when.
+    blocked: Option<(Resource, u64)>,
+    symptoms: Symptoms,
+    /// How far the root group's log was handed out when writes were first seen waiting there, and when.
+    waiting: Option<(LogIndex, u64)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Impairment {
+    cause: Resource,
+    began_ms: u64,
+    confirmed_ms: u64,
+}
+
+/// The latest transfer to this member from a slower one.
+#[derive(Clone, Copy, Debug)]
+struct Takeover {
+    from: NodeId,
+    cause: Resource,
+    at_ms: u64,
+}
+
+impl Health {
+    pub fn impairment(&self) -> Option<Resource> {
+        self.impairment.map(|it| it.cause)
+    }
+
+    /// Returns the members that are clearly faster than this one.
+    pub fn faster_members(&self, facts: &Facts) -> Vec<NodeId> {
+        let faster = self.peers.iter().filter(|(_, peer)| peer.lasting_lead(facts).is_some());
+        faster.map(|(id, _)| *id).collect()
+    }
+
+    /// If one of this member's disks hangs, returns it and the members whose disks work.
+    pub fn hung_disk(&self, facts: &Facts) -> Option<(Resource, Vec<NodeId>)> {
+        let own = self.own_waits(facts);
+        let disk = hung_disk(facts, &own)?;
+
+        let works = |report: &HealthReport| {
+            waits_longer(facts, disk, &own, report) && hung_disk(facts, report).is_none()
+        };
+        let working =
+            self.peers.iter().filter(|(_, it)| it.current_report(facts).is_some_and(works));
+        Some((disk, working.map(|(id, _)| *id).collect()))
+    }
+
+    /// Returns whether `successor` reaches a quorum whose disks work. If this member's disk is the `cause`
+    /// of a transfer, that quorum must do without it, or the election would wait for that disk.
+    pub fn has_quorum(
+        &self,
+        facts: &Facts,
+        conf: &ConfState,
+        successor: NodeId,
+        cause: Resource,
+    ) -> bool {
+        let peer = self.peers.get(&successor);
+        let Some(report) = peer.and_then(|it| it.current_report(facts)) else { return false };
+
+        quorum::holds(conf, |voter| {
+            if voter == facts.node() {
+                return !cause.is_disk();
+            }
+            let is_cut_off =
+                report.links.iter().any(|(id, link)| *id == voter && link.repeated_ms == SILENT_MS);
+            !is_cut_off && !facts.verdicts.hung_peers.contains(&voter)
+        })
+    }
+
+    /// Returns whether the impairment seems to have come with the leadership. It then has the load as its
+    /// cause, and would move on with the next transfer too.
+    pub fn follows_leadership(&self, facts: &Facts) -> bool {
+        let Some((impairment, takeover)) = self.impairment.zip(self.takeover) else { return false };
+
+        // No load cuts a link.
+        if impairment.cause == Resource::Links && !facts.verdicts.silent_peers.is_empty() {
+            return false;
+        }
+
+        let settled_ms = takeover.at_ms + TAKEOVER_ELECTIONS * facts.election_ms();
+        let has_moved_here = impairment.cause == takeover.cause
+            && (takeover.at_ms..settled_ms).contains(&impairment.began_ms);
+
+        let predecessor = self.peers.get(&takeover.from);
+        let has_left_there = predecessor.is_some_and(Peer::has_lead);
+        has_moved_here && (has_left_there || facts.now_ms < settled_ms)
+    }
+
+    pub fn on_delay(&mut self, facts: &Facts, resource: Resource, ms: u64) {
+        if ms >= facts.config.scaled_ms(resource.threshold_ms()) {
+            self.symptoms.record(facts, Symptom::Wait(resource));
+        }
+
+        match resource {
+            Resource::Cpu => self.cpu.record(facts, ms),
+            Resource::Store => self.store.record(facts, ms),
+            Resource::Wal => self.wal.record(facts, ms),
+            // The peers' reports measure those.
+            Resource::Links => {}
+        }
+    }
+
+    pub fn on_report(&mut self, facts: &Facts, from: NodeId, report: HealthReport) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let late_ms = peer.on_report(facts, report);
+        if late_ms >= facts.config.scaled_ms(Resource::Links.threshold_ms()) {
+            self.symptoms.record(facts, Symptom::LateMessage(from));
+        }
+    }
+
+    pub fn on_closed(&mut self, facts: &Facts, peer: NodeId) {
+        self.symptoms.record(facts, Symptom::ClosedConnection(peer));
+    }
+
+    /// Notes that `from` hands a group over to this member.
+    pub fn on_takeover(&mut self, facts: &Facts, from: NodeId) {
+        let Some(report) = self.peers.get(&from).and_then(|it| it.current_report(facts)) else {
+            return;
+        };
+
+        let own = self.own_report(facts);
+        if let Some(cause) = slower_by(facts, report, &own) {
+            self.takeover = Some(Takeover { from, cause, at_ms: facts.now_ms });
+        }
+    }
+
+    /// Reports to the peers, and reviews the verdicts. Returns them if they have changed.
+    pub fn tick(
+        &mut self,
+        facts: &Facts,
+        awaits_writes: bool,
+        out: &mut Decisions,
+    ) -> Option<Verdicts> {
+        // Until then, a peer may be silent only because its release is too old.
+        if facts.cluster.version < ClusterVersion::V5 {
+            return None;
+        }
+        self.follow_membership(facts);
+
+        let own = self.own_report(facts);
+        for (&id, peer) in &mut self.peers {
+            peer.compare(facts, &own);
+            let report = HealthReport { inbound: peer.inbound(facts), ..own.clone() };
+            out.send(id, NodeMessage::Health(Box::new(report)));
+        }
+
+        self.review_impairment(facts);
+        self.review_blocking_disk(facts);
+        self.review_writes(facts, awaits_writes);
+
+        let verdicts = self.verdicts(facts);
+        if verdicts == facts.verdicts {
+            return None;
+        }
+        if verdicts.impairment != facts.verdicts.impairment {
+            out.report(Event::Impaired(verdicts.impairment));
+        }
+        if verdicts.blocking_disk != facts.verdicts.blocking_disk {
+            out.report(Event::Blocked(verdicts.blocking_disk));
+        }
+        out.report(Event::VerdictsChanged(Box::new(verdicts.clone())));
+        Some(verdicts)
+    }
+
+    fn verdicts(&mut self, facts: &Facts) -> Verdicts {
+        let stuck_ms = STUCK_ELECTIONS * facts.election_ms();
+        let mut verdicts = Verdicts {
+            are_writes_stuck: self
+                .waiting
+                .is_some_and(|(_, at_ms)| facts.now_ms >= at_ms + stuck_ms),
+            impairment: self.impairment(),
+            blocking_disk: self.blocked.map(|(disk, _)| disk),
+            ..Verdicts::default()
+        };
+
+        for (&id, peer) in &self.peers {
+            if peer.is_silent(facts, id) {
+                verdicts.silent_peers.insert(id);
+                if facts.is_connected(id) {
+                    self.symptoms.record(facts, Symptom::LateMessage(id));
+                }
+            }
+            let Some(report) = peer.current_report(facts) else { continue };
+            if hung_disk(facts, report).is_some() {
+                verdicts.hung_peers.insert(id);
+            }
+            if report.is_impaired {
+                verdicts.impaired_peers.insert(id);
+            }
+        }
+
+        verdicts.recurring = self.symptoms.recurring(facts);
+        verdicts
+    }
+
+    /// Without a leader nothing advances either, but that shows by itself.
+    fn review_writes(&mut self, facts: &Facts, awaits_writes: bool) {
+        let root = facts.replica(GroupId::ROOT);
+        let reached = root.handed_out();
+        let is_waiting = awaits_writes
+            || root.last() > reached
+            || facts.is_disk_behind()
+            || facts.host.withholds_entries();
+
+        if !is_waiting || root.leader().is_none() {
+            self.waiting = None;
+        } else if self.waiting.is_none_or(|(earlier, _)| earlier != reached) {
+            self.waiting = Some((reached, facts.now_ms));
+        }
+    }
+
+    /// Only a disk that is worse than another member's counts. Otherwise the load is too high for all.
+    fn review_blocking_disk(&mut self, facts: &Facts) {
+        let hung = self.hung_disk(facts).filter(|(_, working)| !working.is_empty());
+        let hung = hung.map(|(disk, _)| disk);
+        let slow = self.impairment().filter(|it| it.is_disk());
+
+        let is_nearly_full = || facts.disk_backlog_percent() >= BLOCKING_PERCENT;
+        let is_stuck = hung == Some(Resource::Wal) && facts.host.withholds_entries();
+        match hung.or(slow) {
+            Some(disk) if is_nearly_full() || is_stuck => self.blocked = Some((disk, facts.now_ms)),
+            _ => {
+                _ = self.blocked.take_if(|(_, at_ms)| facts.now_ms >= *at_ms + facts.election_ms())
+            }
+        }
+    }
+
+    fn follow_membership(&mut self, facts: &Facts) {
+        self.peers.retain(|id, _| facts.cluster.members.contains_key(id));
+        for id in facts.other_members() {
+            self.peers.entry(id).or_insert_with(|| Peer::new(facts.now_ms));
+        }
+    }
+
+    fn own_report(&self, facts: &Facts) -> HealthReport {
+        let links = self.peers.iter().map(|(id, peer)| (*id, peer.link(facts)));
+        let is_impaired = self.impairment.is_some();
+        HealthReport { links: links.collect(), is_impaired, ..self.own_waits(facts) }
+    }
+
+    fn own_waits(&self, facts: &Facts) -> HealthReport {
+        HealthReport {
+            sent_ms: facts.now_ms,
+            cpu: self.cpu.delays(facts),
+            store: self.store.delays(facts),
+            wal: self.wal.delays(facts),
+            ..HealthReport::default()
+        }
+    }
+
+    fn review_impairment(&mut self, facts: &Facts) {
+        let now_ms = facts.now_ms;
+        match self.peers.values().filter_map(|peer| peer.lasting_lead(facts)).min() {
+            Some(cause) => {
+                let began_ms = self.impairment.map_or(now_ms, |it| it.began_ms);
+                self.impairment = Some(Impairment { cause, began_ms, confirmed_ms: now_ms });
+            }
+            None => {
+                let recovery_ms = RECOVERY_ELECTIONS * facts.election_ms();
+                self.impairment.take_if(|it| now_ms >= it.confirmed_ms + recovery_ms);
+            }
+        }
+    }
+}

@@ -1,0 +1,190 @@
+use super::*;
+use crate::core::testing::{MEMBERS, facts};
+use crate::multiraft::wire::Delays;
+use crate::types::{Message, MessageBody, Term};
+use quorate_raft::Input;
+
+const TWO: NodeId = MEMBERS[1];
+const THREE: NodeId = MEMBERS[2];
+
+fn waits(ms: u64) -> Delays {
+    Delays { repeated_ms: ms, worst_ms: ms }
+}
+
+struct Member {
+    health: Health,
+    facts: Facts,
+}
+
+impl Member {
+    fn new() -> Member {
+        Member { health: Health::default(), facts: facts() }
+    }
+
+    /// Runs for `ms`. Before each tick, this member has a wait, and gets the reports.
+    fn run(&mut self, ms: u64, wait: (Resource, u64), reports: &[(NodeId, HealthReport)]) {
+        for _ in 0..ms / self.facts.config.tick_ms {
+            self.facts.now_ms += self.facts.config.tick_ms;
+            self.health.on_delay(&self.facts, wait.0, wait.1);
+            for (from, report) in reports {
+                let report = HealthReport { sent_ms: self.facts.now_ms, ..report.clone() };
+                self.health.on_report(&self.facts, *from, report);
+            }
+            if let Some(verdicts) = self.health.tick(&self.facts, false, &mut Decisions::default())
+            {
+                self.facts.verdicts = verdicts;
+            }
+        }
+    }
+
+    fn verdict(&self) -> (Option<Resource>, Vec<NodeId>) {
+        (self.health.impairment(), self.health.faster_members(&self.facts))
+    }
+}
+
+fn heartbeat_from(leader: NodeId) -> Input {
+    let body = MessageBody::Heartbeat { commit: LogIndex::ZERO, context: 0 };
+    Input::Message(Message {
+        group: GroupId::ROOT,
+        from: leader,
+        to: MEMBERS[0],
+        term: Term(9),
+        body,
+    })
+}
+
+const NO_WAIT: (Resource, u64) = (Resource::Wal, 0);
+
+fn healthy(id: NodeId) -> (NodeId, HealthReport) {
+    (id, HealthReport::default())
+}
+
+fn with_wal(id: NodeId, ms: u64) -> (NodeId, HealthReport) {
+    (id, HealthReport { wal: waits(ms), ..HealthReport::default() })
+}
+
+#[test]
+fn a_slow_member_is_impaired_only_beside_a_fast_one_and_recovers() {
+    let mut member = Member::new();
+    member.run(5_000, (Resource::Wal, 300), &[with_wal(TWO, 200), with_wal(THREE, 100)]);
+    assert_eq!(member.verdict(), (None, vec![]));
+
+    member.run(1_000, (Resource::Wal, 300), &[with_wal(TWO, 200), healthy(THREE)]);
+    assert_eq!(member.verdict(), (Some(Resource::Wal), vec![THREE]));
+
+    member.run(10_000, NO_WAIT, &[healthy(TWO), healthy(THREE)]);
+    assert_eq!(member.verdict(), (None, vec![]));
+}
+
+#[test]
+fn writes_that_the_leader_holds_back_count_as_stuck() {
+    let mut member = Member::new();
+    member.facts.host.step(GroupId::ROOT, heartbeat_from(TWO));
+
+    let mut is_stuck_after = |ms| {
+        member.facts.now_ms += ms;
+        let verdicts = member.health.tick(&member.facts, true, &mut Decisions::default());
+        verdicts.is_some_and(|it| it.are_writes_stuck)
+    };
+    assert!(!is_stuck_after(100));
+    assert!(!is_stuck_after(2_900));
+    assert!(is_stuck_after(100));
+}
+
+#[test]
+fn a_single_stall_is_no_impairment() {
+    let mut member = Member::new();
+    member.run(500, (Resource::Cpu, 400), &[healthy(TWO), healthy(THREE)]);
+    member.run(3_000, NO_WAIT, &[healthy(TWO), healthy(THREE)]);
+    assert_eq!(member.verdict(), (None, vec![]));
+}
+
+#[test]
+fn a_silent_peer_counts_only_if_another_member_reaches_it() {
+    let reaching = |ms| HealthReport { links: vec![(THREE, waits(ms))], ..HealthReport::default() };
+
+    let mut member = Member::new();
+    member.run(5_000, NO_WAIT, &[(TWO, reaching(peer::SILENT_MS))]);
+    assert_eq!(member.verdict(), (None, vec![]));
+
+    member.run(1_000, NO_WAIT, &[(TWO, reaching(900))]);
+    assert_eq!(member.verdict(), (Some(Resource::Links), vec![TWO]));
+}
+
+#[test]
+fn a_slow_disk_is_less_harmful_than_a_lack_of_cpu() {
+    let facts = facts();
+    let starved = HealthReport { cpu: waits(300), ..HealthReport::default() };
+    let (_, slow_disk) = with_wal(TWO, 600);
+
+    assert_eq!(slower_by(&facts, &starved, &slow_disk), Some(Resource::Cpu));
+    assert_eq!(slower_by(&facts, &slow_disk, &starved), None);
+}
+
+#[test]
+fn a_slowness_that_moves_with_the_leadership_is_put_down_to_the_load() {
+    for (predecessor_ms, is_load) in [(0, true), (300, false)] {
+        let mut member = Member::new();
+        member.run(1_000, NO_WAIT, &[with_wal(TWO, 300), healthy(THREE)]);
+        member.health.on_takeover(&member.facts, TWO);
+
+        member.run(20_000, (Resource::Wal, 300), &[with_wal(TWO, predecessor_ms), healthy(THREE)]);
+        assert_eq!(member.health.impairment(), Some(Resource::Wal));
+        assert_eq!(member.health.follows_leadership(&member.facts), is_load);
+    }
+}
+
+#[test]
+fn a_starved_member_is_better_than_one_whose_disk_hangs() {
+    let starved = HealthReport { cpu: waits(300), ..HealthReport::default() };
+    let mut member = Member::new();
+    member.run(3_000, (Resource::Wal, 5_000), &[(TWO, starved), with_wal(THREE, 4_000)]);
+
+    assert_eq!(member.verdict(), (None, vec![]));
+    assert_eq!(member.health.hung_disk(&member.facts), Some((Resource::Wal, vec![TWO])));
+}
+
+#[test]
+fn a_bad_disk_blocks_its_member_only_once_memory_runs_short_and_another_is_better() {
+    for (peers_ms, expected) in [(0, Some(Resource::Store)), (5_000, None)] {
+        let report = HealthReport { store: waits(peers_ms), ..HealthReport::default() };
+        let reports = [(TWO, report.clone()), (THREE, report)];
+        let mut member = Member::new();
+        member.run(5_000, (Resource::Store, 5_000), &reports);
+        assert_eq!(member.facts.verdicts.blocking_disk, None);
+
+        member.facts.pressure.unsaved_bytes = member.facts.config.tail_bytes / 2 * 3;
+        member.run(100, (Resource::Store, 5_000), &reports);
+        assert_eq!(member.facts.verdicts.blocking_disk, expected);
+
+        member.facts.pressure.unsaved_bytes = 0;
+        member.run(1_000, NO_WAIT, &reports);
+        assert_eq!(member.facts.verdicts.blocking_disk, None);
+    }
+}
+
+#[test]
+fn a_peer_that_is_deaf_or_hung_does_not_work() {
+    let deaf = HealthReport { inbound: waits(peer::SILENT_MS), ..HealthReport::default() };
+    let mut member = Member::new();
+    member.run(2_000, NO_WAIT, &[(TWO, deaf), with_wal(THREE, 2_000)]);
+    assert_eq!([TWO, THREE].map(|id| member.facts.verdicts.works(id)), [false, false]);
+
+    member.run(100, NO_WAIT, &[healthy(TWO), with_wal(THREE, 600)]);
+    assert_eq!([TWO, THREE].map(|id| member.facts.verdicts.works(id)), [true, true]);
+}
+
+#[test]
+fn a_wait_that_all_members_share_is_a_symptom_once_it_recurs() {
+    let reports = [with_wal(TWO, 300), with_wal(THREE, 300)];
+    let mut member = Member::new();
+    let mut recurring_after = |ms, wait| {
+        member.run(ms, wait, &reports);
+        Vec::from_iter(member.facts.verdicts.recurring.iter().copied())
+    };
+
+    assert_eq!(recurring_after(500, (Resource::Wal, 300)), []);
+    assert_eq!(recurring_after(9_000, NO_WAIT), []);
+    assert_eq!(recurring_after(100, (Resource::Wal, 300)), [Symptom::Wait(Resource::Wal)]);
+    assert_eq!(recurring_after(6_000, NO_WAIT), []);
+}

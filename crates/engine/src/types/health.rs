@@ -1,0 +1,78 @@
+//! What can make a member slower than its peers, and what a member concludes from that.
+
+use super::NodeId;
+use std::collections::BTreeSet;
+
+/// A member's verdicts on itself and on its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    /// What makes this member clearly slower than another.
+    pub impairment: Option<Resource>,
+    /// The disk that keeps this member from following the cluster, or is about to.
+    pub blocking_disk: Option<Resource>,
+    /// The peers that are not heard, or do not hear this member.
+    pub silent_peers: BTreeSet<NodeId>,
+    /// The peers that have a hung disk.
+    pub hung_peers: BTreeSet<NodeId>,
+    pub impaired_peers: BTreeSet<NodeId>,
+    pub recurring: BTreeSet<Symptom>,
+    /// Whether the root group's writes have made no progress on this member for some time.
+    pub are_writes_stuck: bool,
+}
+
+/// Something that a healthy member seldom sees. A wait counts from its resource's threshold on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Symptom {
+    Wait(Resource),
+    LateMessage(NodeId),
+    ClosedConnection(NodeId),
+}
+
+impl Verdicts {
+    /// Returns whether the peer can be given a replica.
+    pub fn works(&self, peer: NodeId) -> bool {
+        !self.silent_peers.contains(&peer) && !self.hung_peers.contains(&peer)
+    }
+}
+
+/// Something that a member waits for. The order is from the most to the least harmful to a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    Cpu,
+    Links,
+    Store,
+    Wal,
+}
+
+impl Resource {
+    pub const ALL: [Resource; 4] = [Resource::Cpu, Resource::Links, Resource::Store, Resource::Wal];
+
+    /// The value of the `cause` label in metrics, and of that field in the log output.
+    pub fn label(self) -> &'static str {
+        match self {
+            Resource::Cpu => "cpu",
+            Resource::Links => "links",
+            Resource::Store => "store",
+            Resource::Wal => "wal",
+        }
+    }
+
+    pub fn is_disk(self) -> bool {
+        matches!(self, Resource::Store | Resource::Wal)
+    }
+
+    /// Returns the shortest delay that is worth a change of leader, with the default election timeout.
+    pub fn threshold_ms(self) -> u64 {
+        match self {
+            Resource::Cpu => 50,
+            // TCP repeats a lost segment after 200 ms or more.
+            Resource::Links => 100,
+            // No request waits for a single operation on the store.
+            Resource::Store => 250,
+            Resource::Wal => 40,
+        }
+    }
+}
+
+/// A driver need not report shorter delays. No comparison of members depends on them.
+pub const DELAY_MS_MIN: u64 = 10;
