@@ -1,21 +1,20 @@
 //! The client's connection to a member: the connection flags, dialing, TLS and authentication.
 
+pub use super::channel::ClientChannel;
+
 use super::address::{Address, Scheme};
+use super::choice::{ANSWER_WAIT, is_in_service};
 use super::password::{self, Input};
 use super::proxy::Proxy;
 use super::{BAD_CONNECTION, Failure, text};
 use crate::common::dns_srv;
 use crate::common::go_duration::nanos_or_zero;
-use crate::common::progress::Progress;
-use bytes::Bytes;
 use clap::{ArgAction, Args};
-use http_body::Frame;
 use hyper_util::rt::TokioIo;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::quorate::KeyspaceListRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_engine::io::sockets;
 use quorate_engine::io::sockets::SocketAddress;
@@ -31,11 +30,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
-use tonic::body::Body;
-use tonic::codegen::BoxFuture;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderValue, Request, Uri};
-use tonic::transport::{Channel, Endpoint};
+use tonic::codegen::http::{HeaderValue, Uri};
+use tonic::transport::Endpoint;
 
 /// Maximum size of an HTTP response. `/metrics` is large when there are many keyspaces.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
@@ -191,77 +188,6 @@ pub fn timeout(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A gRPC channel that adds the auth token and the keyspace name to every request.
-#[derive(Clone)]
-pub struct ClientChannel {
-    channel: Channel,
-    token: Option<HeaderValue>,
-    keyspace: Option<HeaderValue>,
-}
-
-impl Service<Request<Body>> for ClientChannel {
-    type Response = <Channel as Service<Request<Body>>>::Response;
-    type Error = <Channel as Service<Request<Body>>>::Error;
-    type Future = BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.channel.poll_ready(cx)
-    }
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(token) = &self.token {
-            request.headers_mut().insert("token", token.clone());
-        }
-        if let Some(keyspace) = &self.keyspace {
-            request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
-        }
-        let is_range = request.uri().path().ends_with("KV/Range");
-        let answer = self.channel.call(request);
-        let shown = move |body| match is_range {
-            true => Body::new(RangeBody { body, progress: None }),
-            false => body,
-        };
-        Box::pin(async move { Ok(answer.await?.map(shown)) })
-    }
-}
-
-/// Minimum size of a Range response for which download progress is shown. Smaller responses show
-/// none, because each progress indicator starts a thread.
-const LARGE_RANGE_BYTES: u64 = 1 << 20;
-
-/// Wraps the body of a Range response to show a progress indicator while it downloads. The total
-/// size is read from the 5-byte gRPC message header.
-struct RangeBody {
-    body: Body,
-    /// The progress indicator. It is `None` until the first frame arrives, and `Some(None)` if the
-    /// response is too small to need an indicator.
-    progress: Option<Option<Progress>>,
-}
-
-impl http_body::Body for RangeBody {
-    type Data = Bytes;
-    type Error = tonic::Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            let begin = || {
-                let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
-                (total >= LARGE_RANGE_BYTES).then(|| Progress::of_bytes("get", total))
-            };
-            self.progress
-                .get_or_insert_with(begin)
-                .iter_mut()
-                .for_each(|progress| progress.add(data.len() as u64));
-        }
-        Poll::Ready(frame)
-    }
-}
-
 impl Connection {
     /// Returns the endpoints from DNS if `--discovery-srv` is set, and otherwise from
     /// `--endpoints`.
@@ -317,7 +243,7 @@ impl Connection {
         self.connect_first(&[endpoint.to_string()], None).await
     }
 
-    /// Dials all `endpoints` concurrently and uses the first that connects. Retries until
+    /// Dials all `endpoints` concurrently and uses the first that can serve. Retries until
     /// `--command-timeout` expires, because a member that has just started needs a moment.
     async fn connect_first(
         &self,
@@ -340,19 +266,34 @@ impl Connection {
         // As in etcdctl, a malformed endpoint is skipped if there is a valid one.
         let is_valid = |endpoint: &&String| Address::parse(endpoint).is_ok();
         let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
+        let keyspace = self.keyspace.as_deref().map(header_value).transpose()?;
+        let (has_choice, wait) = (endpoints.len() > 1, self.scaled(ANSWER_WAIT));
+
         loop {
             let mut attempts = JoinSet::new();
             for endpoint in endpoints.iter().filter(|endpoint| !has_valid || is_valid(endpoint)) {
                 let (place, connect) = self.dialer(endpoint, Port::Clients, None)?;
                 let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
-                attempts.spawn(async move { place.connect_with_connector(connect).await });
+                let keyspace = keyspace.clone();
+                attempts.spawn(async move {
+                    let channel = place.connect_with_connector(connect).await?;
+                    let channel = ClientChannel { channel, token: None, keyspace };
+                    let is_good = !has_choice || is_in_service(channel.clone(), wait).await;
+                    Ok::<_, tonic::transport::Error>((channel, is_good))
+                });
             }
-            let mut why = "no endpoint is given".to_string();
+
+            let (mut why, mut last_resort) = ("no endpoint is given".to_string(), None);
             while let Some(attempt) = attempts.join_next().await {
                 match attempt.map_err(|error| error.to_string())? {
-                    Ok(channel) => return self.authenticate_channel(channel).await,
+                    Ok((channel, true)) => return self.authenticate_channel(channel).await,
+                    Ok((channel, false)) => last_resort = last_resort.or(Some(channel)),
                     Err(error) => why = root_cause(&error),
                 }
+            }
+
+            if let Some(channel) = last_resort {
+                return self.authenticate_channel(channel).await;
             }
             if Instant::now() + RETRY_DELAY >= until || endpoints.is_empty() {
                 return Err(format!("context deadline exceeded ({why})").into());
@@ -361,15 +302,15 @@ impl Connection {
         }
     }
 
-    /// Wraps `channel` so that each request names the selected keyspace. If credentials were given,
-    /// also authenticates, so that each request carries the auth token.
-    async fn authenticate_channel(&self, channel: Channel) -> Result<ClientChannel, Failure> {
-        let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
-        let keyspace = self.keyspace.as_deref().map(value).transpose()?;
-        let client_channel = ClientChannel { channel, token: None, keyspace };
+    /// If credentials were given, authenticates, so that each request carries the auth token.
+    async fn authenticate_channel(
+        &self,
+        client_channel: ClientChannel,
+    ) -> Result<ClientChannel, Failure> {
         self.check_keyspaces_exist(&client_channel).await?;
-        let token =
-            |text: &str| Ok(ClientChannel { token: Some(value(text)?), ..client_channel.clone() });
+        let token = |text: &str| {
+            Ok(ClientChannel { token: Some(header_value(text)?), ..client_channel.clone() })
+        };
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
         }
@@ -525,6 +466,10 @@ impl Connection {
             _ => Err(format!("{endpoint}{path}: {}", head.lines().next().unwrap_or("")).into()),
         }
     }
+}
+
+fn header_value(text: &str) -> Result<HeaderValue, String> {
+    HeaderValue::from_str(text).map_err(|error| error.to_string())
 }
 
 /// If `status` was caused by a closed connection, returns a hint about TLS to append to its text.

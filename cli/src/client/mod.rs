@@ -2,6 +2,8 @@
 //! failures. `ctl`, `utl` and the server's discovery use it.
 
 pub(crate) mod address;
+mod channel;
+mod choice;
 pub mod connection;
 pub mod output;
 pub mod password;

@@ -11,6 +11,7 @@ mod headers;
 mod leaderless;
 mod leases;
 mod ranges;
+mod redirects;
 mod revisions;
 mod txns;
 mod watches;

@@ -1,0 +1,105 @@
+//! Tests that a member without a quorum sends etcd's Go client elsewhere, and still gives a clear error.
+
+use crate::harness::{Cluster, channel, http_get, quorate, runtime};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate_test_support::process::Signal;
+use quorate_test_support::wait;
+use std::time::Duration;
+use tokio_stream::StreamExt as _;
+use tonic::{Code, Request, Status};
+
+const NOT_PROCESSED: &str = "there is no connection available";
+
+fn from_go<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
+    request
+}
+
+fn put(value: &'static str) -> pb::PutRequest {
+    pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }
+}
+
+fn range(serializable: bool) -> pb::RangeRequest {
+    pb::RangeRequest { key: "k".into(), serializable, ..Default::default() }
+}
+
+/// Repeats a put at one endpoint as that client does, and returns the number of attempts too.
+async fn put_patiently(address: &str, value: &'static str) -> (Result<(), Status>, u32) {
+    let mut kv = pb::kv_client::KvClient::new(channel(address));
+    for attempts in 1..=100 {
+        match kv.put(from_go(put(value))).await {
+            Err(status) if status.message() == NOT_PROCESSED => {}
+            outcome => return (outcome.map(drop), attempts),
+        }
+        tokio::time::sleep(Duration::from_millis(25)).await;
+    }
+    panic!("the client has run out of attempts");
+}
+
+#[test]
+fn a_go_client_leaves_a_member_that_is_cut_off() {
+    let cluster = Cluster::start("sem-redirects", 3, &[]);
+    let address = cluster.members[0].client();
+    let signal_peers = |signal| cluster.members[1..].iter().for_each(|it| it.signal(signal));
+
+    runtime().block_on(async {
+        let mut kv = pb::kv_client::KvClient::new(channel(&address));
+        kv.put(from_go(put("before"))).await.expect("a put");
+
+        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let create = pb::watch_request::RequestUnion::CreateRequest(create);
+        let requests = tokio_stream::once(pb::WatchRequest { request_union: Some(create) });
+        let mut watches = pb::watch_client::WatchClient::new(channel(&address));
+        let watch = watches.watch(from_go(requests.chain(tokio_stream::pending()))).await;
+        let mut watch = watch.expect("a stream").into_inner();
+        assert!(watch.message().await.expect("goes on").expect("goes on").created);
+
+        // To this member, frozen peers look like a cut in the network.
+        signal_peers(Signal::STOP);
+        let ended = watch.message().await.expect_err("the watch is sent away");
+        assert_eq!(ended.code(), Code::Unavailable);
+        assert!(ended.message().contains("out of service"), "{ended}");
+
+        let refused = kv.put(from_go(put("refused"))).await.expect_err("no quorum");
+        assert_eq!((refused.code(), refused.message()), (Code::Unavailable, NOT_PROCESSED));
+        let refused = kv.range(from_go(range(false))).await.expect_err("no quorum");
+        assert_eq!(refused.code(), Code::Unavailable);
+        let mut auth = pb::auth_client::AuthClient::new(channel(&address));
+        let refused = auth.authenticate(from_go(pb::AuthenticateRequest::default())).await;
+        assert_eq!(refused.expect_err("no quorum").message(), NOT_PROCESSED);
+        kv.range(from_go(range(true))).await.expect("a serializable read needs no quorum");
+
+        let (outcome, attempts) = put_patiently(&address, "timed out").await;
+        assert_eq!(outcome.expect_err("no quorum").message(), "etcdserver: request timed out");
+        assert!(attempts > 1, "the client was not sent away first");
+
+        signal_peers(Signal::CONT);
+        let is_back = async || put_patiently(&address, "after").await.0.is_ok();
+        wait::until_async("the member serves again", is_back).await;
+
+        let history = pb::RangeRequest { revision: 3, ..range(false) };
+        let second = kv.range(history).await.expect("a read").into_inner();
+        assert_eq!(second.kvs[0].value, "after", "a refused write was applied");
+    });
+}
+
+#[test]
+fn quoratectl_passes_over_a_member_that_is_frozen_or_has_no_quorum() {
+    let cluster = Cluster::start("sem-ctl-choice", 1, &[]);
+    let mut broken = Cluster::start("sem-ctl-broken", 3, &[]);
+    broken.members[1].signal(Signal::STOP);
+    broken.members[2].kill();
+
+    let endpoints = [&broken.members[0], &broken.members[1], &cluster.members[0]];
+    let endpoints = endpoints.map(|member| member.client()).join(",");
+    let has_no_leader = || http_get(&broken.members[0].client(), "/readyz").unwrap().0 == 503;
+    wait::until("the loss of the quorum", has_no_leader);
+
+    for _ in 0..5 {
+        let mut put = std::process::Command::new(quorate());
+        let ran = put.args(["ctl", "--endpoints", &endpoints, "put", "k", "v"]).output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+    }
+    broken.members[1].signal(Signal::CONT);
+}
