@@ -124,7 +124,7 @@ pub async fn create(member: &Connection, name: &str, quota_bytes: u64) {
     made.await.expect("a keyspace");
 }
 
-async fn status(of: &Connection) -> pb::StatusResponse {
+pub async fn status(of: &Connection) -> pb::StatusResponse {
     of.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("a status")
 }
 

@@ -2,6 +2,7 @@
 //! new cluster of three members, with auth and with latency between the peers.
 
 use crate::cluster::{Cluster, Kind, status_bytes};
+use crate::delay::{Condition, Link};
 use crate::figures::{self, Figures};
 use crate::loads::wait_ready;
 use crate::{Options, delay, harness, kinds};
@@ -65,7 +66,8 @@ async fn start(kind: Kind, binary: &Path) -> (Cluster, JoinSet<()>) {
         let advertised = TcpListener::bind(("127.0.0.1", member.peer_port)).await;
         let port = harness::free_port();
         member.set_flag("--listen-peer-urls", &format!("http://127.0.0.1:{port}"));
-        relays.spawn(delay::relay(advertised.expect("a free port"), port, PEER_ROUND_TRIP / 2));
+        let link = Link::new(Condition { delay: PEER_ROUND_TRIP / 2, loss_percent: 0 }.into());
+        relays.spawn(delay::relay(advertised.expect("a free port"), port, move |_| link.clone()));
     }
     cluster.restart();
     wait_ready(&cluster).await;

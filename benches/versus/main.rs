@@ -24,6 +24,7 @@ mod delete;
 mod failover;
 mod figures;
 mod floor;
+mod grey;
 mod keyspaces;
 mod kubernetes;
 mod large;
@@ -129,6 +130,16 @@ struct Options {
     /// events. `rolling` needs Go. Fails if a request to Quorate does.
     #[arg(long, group = "mode", value_delimiter = ',', value_name = "EVENTS")]
     failover: Vec<failover::Event>,
+    /// Only measure what etcd's Go client sees while one of three members has each of these faults for
+    /// --seconds. Needs Go.
+    #[arg(long, group = "mode", value_delimiter = ',', value_name = "FAULTS")]
+    grey: Vec<grey::Fault>,
+    /// Run --grey under half of the puts that each server can take from 100 clients.
+    #[arg(long, requires = "grey")]
+    grey_half_load: bool,
+    /// Plot the latencies during the last fault of --grey into this SVG file.
+    #[arg(long, requires = "grey", value_name = "FILE")]
+    grey_plot: Option<PathBuf>,
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long, group = "mode")]
     delete: bool,
@@ -190,6 +201,10 @@ async fn run(options: &Options) -> bool {
     }
     if !options.failover.is_empty() {
         return failover::run(options).await;
+    }
+    if !options.grey.is_empty() {
+        grey::run(options).await;
+        return false;
     }
     if let Some(count) = options.keyspaces {
         keyspaces::run(options, count).await;

@@ -1,15 +1,16 @@
-//! Plots the results of several `--mix` runs together, with one chart per CSV column.
+//! Plots the results of several servers together.
 
 use crate::mix::COLUMNS;
 use plotters::prelude::*;
+use std::path::Path;
 
 const FILE: &str = "mix.svg";
 const COLOURS: [RGBColor; 3] =
     [RGBColor(0, 110, 180), RGBColor(220, 120, 20), RGBColor(90, 90, 90)];
 
-type Points = Vec<(f64, f64)>;
+pub type Points = Vec<(f64, f64)>;
 
-/// Writes mix.svg. Each element of `mixes` has the form `NAME=CSV`.
+/// Writes mix.svg, with one chart per CSV column. Each element of `mixes` has the form `NAME=CSV`.
 pub fn draw(mixes: &[String]) {
     let mixes: Vec<(&str, Vec<Points>)> = mixes
         .iter()
@@ -44,6 +45,37 @@ pub fn draw(mixes: &[String]) {
     }
     area.present().expect("the file can be written");
     println!("{FILE}");
+}
+
+/// Writes one chart of each server's latency in milliseconds, by the seconds since a fault began.
+pub fn draw_latencies(file: &Path, servers: &[(&str, Points)]) {
+    let points = || servers.iter().flat_map(|(_, points)| points);
+    let seconds = || points().map(|point| point.0);
+    let seconds = seconds().fold(0.0, f64::min)..seconds().fold(0.0, f64::max);
+    let longest_ms = points().map(|point| point.1).fold(0.0, f64::max);
+
+    let area = SVGBackend::new(file, (760, 280)).into_drawing_area();
+    area.fill(&WHITE).expect("the picture takes it");
+    let mut chart = ChartBuilder::on(&area)
+        .margin(10)
+        .x_label_area_size(38)
+        .y_label_area_size(56)
+        .build_cartesian_2d(seconds, (0.5..2.0 * longest_ms).log_scale())
+        .expect("a chart");
+
+    let mesh = &mut chart.configure_mesh();
+    mesh.x_desc("seconds since the fault began").y_desc("slowest put, ms");
+    mesh.x_label_formatter(&|it| format!("{it:.0}")).y_label_formatter(&|it| format!("{it:.0}"));
+    mesh.disable_x_mesh().light_line_style(TRANSPARENT).draw().expect("axes");
+
+    for ((name, points), colour) in servers.iter().rev().zip(COLOURS) {
+        let line = LineSeries::new(points.iter().copied(), colour.stroke_width(2));
+        let line = chart.draw_series(line).expect("a line").label(*name);
+        line.legend(move |(x, y)| PathElement::new([(x, y), (x + 15, y)], colour));
+    }
+    let labels = &mut chart.configure_series_labels();
+    labels.position(SeriesLabelPosition::UpperLeft).draw().expect("names");
+    area.present().expect("the file can be written");
 }
 
 /// Reads a CSV file into one series of (minute, value) points per column.
