@@ -398,6 +398,9 @@ impl Leader {
 
     pub fn transfer(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
         let why = if to == common.id() {
+            if self.transfer.is_some() {
+                return self.abort_transfer(fx);
+            }
             "it leads already"
         } else if !common.is_voter(to) {
             "not a voter"

@@ -392,7 +392,7 @@ pub enum Input {
         /// the wrong read.
         context: u64,
     },
-    /// Transfers leadership to the given node.
+    /// Transfers leadership to the given node. If that is the leader itself, aborts a running transfer.
     Transfer(NodeId),
     /// Starts a campaign now. The host sends this to a group's only voter at startup.
     Campaign,

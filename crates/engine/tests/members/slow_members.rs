@@ -93,6 +93,39 @@ fn a_leader_stays_if_its_successor_would_need_its_hung_wal() {
 }
 
 #[test]
+fn a_slow_leader_stays_while_its_successors_other_voter_is_silent() {
+    let (mut cluster, slow) = Cluster::led(3, 1, |_| {});
+    let [successor, silent] = cluster.others(slow).try_into().unwrap();
+    cluster.run(3_000);
+    hang_wal(&mut cluster, slow);
+    cluster.put(slow, ROOT, "k", "v");
+
+    // The leader finds its WAL slow before the silence has lasted for an election timeout.
+    cluster.run(800);
+    for other in [slow, successor] {
+        cluster.cut(silent, other);
+        cluster.cut(other, silent);
+    }
+
+    cluster.run(5_000);
+    assert_eq!(cluster.leader(ROOT), Some(slow));
+}
+
+#[test]
+fn writes_resume_at_once_if_the_target_of_a_transfer_crashes() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let target = cluster.follower(ROOT);
+    cluster.delay(leader, target, 50);
+    cluster.ask(leader, |token| Action::Transfer { group: ROOT, token, to: target });
+    cluster.run(10);
+    cluster.crash(target);
+
+    let began_ms = cluster.now_ms();
+    cluster.write(leader, ROOT, "k", "v").unwrap();
+    assert!(cluster.now_ms() - began_ms < 200);
+}
+
+#[test]
 fn a_member_with_a_hung_store_does_not_get_the_leadership_back() {
     let (mut cluster, hung) = Cluster::led(3, 1, |_| {});
     let [one, other] = cluster.others(hung).try_into().unwrap();

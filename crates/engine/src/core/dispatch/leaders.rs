@@ -12,7 +12,7 @@ use crate::types::transfer::TransferReason;
 use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId, NodeId};
 use quorate_raft::probes::probe;
-use quorate_raft::{Role, quorum};
+use quorate_raft::{Input, Role, quorum};
 
 impl<M: StateMachine> Core<M> {
     /// Returns why this member should lead no group at all, if there is a reason. It then hands over
@@ -197,7 +197,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Replaces the leaders whose connections have been closed for long enough.
+    /// Replaces the leaders whose connections have been closed for long enough, and ends transfers to such peers.
     pub(super) fn replace_lost_leaders(&mut self) {
         let lost = self.leadership.candidacies.take_lost(&self.facts);
         if lost.is_empty() {
@@ -208,9 +208,15 @@ impl<M: StateMachine> Core<M> {
             self.facts.host.silence.lose(peer);
         }
         for group in self.facts.host.awake() {
-            if lost.contains(&self.facts.replica(group).leader()) {
+            let replica = self.facts.replica(group);
+            if lost.contains(&replica.leader()) {
                 probe("raft/leader-lost-with-connection");
                 self.replace_leader(group);
+            } else if replica.is_transferring_leadership()
+                && lost.contains(&replica.status().transferee)
+            {
+                // Writes would otherwise wait until the transfer times out.
+                self.facts.host.step(group, Input::Transfer(self.facts.node()));
             }
         }
         self.wake_queued(true);

@@ -107,9 +107,9 @@ impl Health {
             if voter == facts.node() {
                 return !cause.is_disk();
             }
-            let is_cut_off =
-                report.links.iter().any(|(id, link)| *id == voter && link.repeated_ms == SILENT_MS);
-            !is_cut_off && !facts.verdicts.hung_peers.contains(&voter)
+            let is_silent =
+                report.links.iter().any(|(id, link)| *id == voter && link.worst_ms == SILENT_MS);
+            !is_silent && !facts.verdicts.hung_peers.contains(&voter)
         })
     }
 
