@@ -33,6 +33,9 @@ use tonic::codegen::http::{HeaderMap, Request};
 const NOT_PROCESSED: &str = "there is no connection available";
 /// This many attempts are refused at once. With three endpoints, one call in 6,561 needs more.
 const QUICK_REFUSALS: u32 = 8;
+/// A later attempt waits for at most this fraction of the request timeout, because it may be a new call
+/// that only looks alike. The client gives up after 100 attempts, which must outlast that timeout.
+const WAITS_PER_TIMEOUT: u32 = 64;
 /// A client with other endpoints would hardly ever have come back this often.
 const TELLING_REFUSALS: u32 = 16;
 /// Deadlines are compared only this exactly, because each attempt takes its own time to arrive.
@@ -159,7 +162,7 @@ impl Route {
         if history.refusals < QUICK_REFUSALS {
             Step::RefuseAt(now)
         } else if age < node.request_timeout() {
-            Step::RefuseAt((now + age).min(history.began + node.request_timeout()))
+            Step::RefuseAt(now + age.min(node.request_timeout() / WAITS_PER_TIMEOUT))
         } else {
             Step::TimeOut
         }

@@ -72,7 +72,7 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
 
         let (outcome, attempts) = put_patiently(&address, "timed out").await;
         assert_eq!(outcome.expect_err("no quorum").message(), "etcdserver: request timed out");
-        assert!(attempts > 1, "the client was not sent away first");
+        assert!(attempts > 24, "only {attempts} attempts: a new call that looks alike waits too");
 
         signal_peers(Signal::CONT);
         let is_back = async || put_patiently(&address, "after").await.0.is_ok();
