@@ -211,13 +211,11 @@ impl Services {
             request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
         }
 
-        // These RPCs hash a password, which is slow by design, so they first wait for their
-        // connection's permit.
+        // These RPCs hash a password, for which they wait for their connection's turn.
         let hashes_password = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
-        let _hashing_permit = match in_flight.as_ref().filter(|_| hashes_password) {
-            Some(in_flight) => Box::pin(in_flight.hashing_turn()).await,
-            None => None,
-        };
+        if hashes_password && let Some(in_flight) = &in_flight {
+            request.extensions_mut().insert(in_flight.clone());
+        }
 
         if matches!(method, "Snapshot" | "Lock" | "Campaign") {
             // These may have to call the members that host a keyspace, and the last two finish in the

@@ -3,6 +3,7 @@
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
 use crate::api::admission::authentication::caller_of;
+use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::password;
 use crate::api::admission::tokens::{AuthOptions, TokenKind};
 use crate::member::NodeHandle;
@@ -20,6 +21,7 @@ use quorate_kv::types::auth::{AuthCommand, Caller, Permission, PermissionKind, R
 use quorate_kv::types::reply::Reply;
 use quorate_kv::types::{ApiError, Command, KeyRange};
 use std::sync::Arc;
+use tokio::sync::SemaphorePermit;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
@@ -36,6 +38,31 @@ pub struct AuthService<N = NodeHandle> {
     pub options: Arc<AuthOptions>,
 }
 
+/// Hashes the passwords of one request. That is slow by design, so the connections take turns.
+///
+/// A turn lasts only for the hash. Otherwise a connection's logins would wait for each other's quorum.
+struct Hasher<'a> {
+    node: &'a NodeHandle,
+    cost: u32,
+    in_flight: Option<InFlight>,
+}
+
+impl Hasher<'_> {
+    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.in_flight.as_ref()?.hashing_turn().await
+    }
+
+    async fn hash(&self, password: String) -> Result<Bytes, Status> {
+        let _turn = self.turn().await;
+        password::hash(self.node, password, self.cost).await
+    }
+
+    async fn verify(&self, password: &str, hash: Option<Bytes>) -> Result<bool, ApiError> {
+        let _turn = self.turn().await;
+        password::verify_password(self.node, password.to_owned(), hash, self.cost).await
+    }
+}
+
 impl AuthService<KeyspaceAccess> {
     async fn change(
         &self,
@@ -47,8 +74,9 @@ impl AuthService<KeyspaceAccess> {
         Ok(header(&self.node, done.revision))
     }
 
-    async fn hash(&self, password: String) -> Result<Bytes, Status> {
-        password::hash(&self.node, password, self.options.bcrypt_cost).await
+    fn hasher<T>(&self, request: &Request<T>) -> Hasher<'_> {
+        let in_flight = request.extensions().get::<InFlight>().cloned();
+        Hasher { node: &self.node, cost: self.options.bcrypt_cost, in_flight }
     }
 
     /// Returns a linearizable view for reading users and roles, and the matching response header.
@@ -75,15 +103,23 @@ impl AuthService<KeyspaceAccess> {
 
     async fn token_of_source(
         &self,
+        hasher: &Hasher<'_>,
         request: &pb::AuthenticateRequest,
     ) -> Result<Option<String>, ApiError> {
+        // The source hashes the password, and has a queue of its own.
+        let _turn = hasher.turn().await;
         match &self.options.tokens {
             TokenKind::Signed(jwt) if jwt.is_disabled() => Ok(None),
             _ => Box::pin(tokens::log_in(&self.node, request)).await,
         }
     }
 
-    async fn token(&self, name: &str, password: &str) -> Result<(String, i64), Status> {
+    async fn token(
+        &self,
+        hasher: &Hasher<'_>,
+        name: &str,
+        password: &str,
+    ) -> Result<(String, i64), Status> {
         for _ in 0..AUTHENTICATE_TRIES {
             let auth = self.node.auth();
             if !auth.is_enabled() {
@@ -93,8 +129,7 @@ impl AuthService<KeyspaceAccess> {
             let user = auth.user(name);
             let hash = user.and_then(|user| user.password_hash.clone());
             let has_no_password = user.is_some() && hash.is_none();
-            let cost = self.options.bcrypt_cost;
-            if !password::verify_password(&self.node, password.to_owned(), hash, cost).await? {
+            if !hasher.verify(password, hash).await? {
                 let user = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES)];
                 tracing::warn!(user, "authentication failed: invalid user name or password");
                 let error =
@@ -149,7 +184,7 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
 }
 
 macro_rules! changes {
-    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr $(, effect $effect:expr)?;)*) => {
+    ($($method:ident($request:ident) -> $response:ident: |$hasher:ident, $r:ident| $command:expr $(, effect $effect:expr)?;)*) => {
         #[async_trait]
         impl Auth for AuthService<KeyspaceAccess> {
             async fn auth_status(
@@ -166,11 +201,12 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthenticateRequest>,
             ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+                let hasher = self.hasher(&request);
                 let request = request.into_inner();
                 self.node.view(Read::Users).await?;
-                let (token, revision) = match self.token_of_source(&request).await? {
+                let (token, revision) = match self.token_of_source(&hasher, &request).await? {
                     Some(token) => (token, self.node.revision()),
-                    None => self.token(&request.name, &request.password).await?,
+                    None => self.token(&hasher, &request.name, &request.password).await?,
                 };
                 let header = Some(header(&self.node, revision));
                 Ok(Response::new(pb::AuthenticateResponse { header, token }))
@@ -238,7 +274,7 @@ macro_rules! changes {
                     request: Request<pb::$request>,
                 ) -> Result<Response<pb::$response>, Status> {
                     let caller = caller_of(&request);
-                    let ($service, $r) = (self, request.into_inner());
+                    let ($hasher, $r) = (self.hasher(&request), request.into_inner());
                     let effect = [$($effect,)? Effect::Other][0];
 
                     // The source hashes passwords itself, so it gets the request, not the command.
@@ -265,45 +301,45 @@ macro_rules! changes {
 }
 
 changes! {
-    auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_service, _r| AuthCommand::Enable,
+    auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_hasher, _r| AuthCommand::Enable,
         effect Effect::EnablesAuth;
-    auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_service, _r| AuthCommand::Disable;
+    auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_hasher, _r| AuthCommand::Disable;
     user_add(AuthUserAddRequest) -> AuthUserAddResponse:
-        |service, r| {
+        |hasher, r| {
             let password_hash = if r.options.is_some_and(|options| options.no_password) {
-None
-} else {
-Some(service.hash(r.password).await?)
-};
+                None
+            } else {
+                Some(hasher.hash(r.password).await?)
+            };
             AuthCommand::UserAdd { user: r.name, password_hash }
         },
         effect Effect::AddsUser(&r.name);
     user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse:
-        |service, r| {
-            let password_hash = service.hash(r.password).await?;
+        |hasher, r| {
+            let password_hash = hasher.hash(r.password).await?;
             AuthCommand::UserChangePassword { user: r.name, password_hash }
         },
         effect Effect::SetsPassword(&r.name);
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse:
-        |_service, r| AuthCommand::UserDelete { user: r.name },
+        |_hasher, r| AuthCommand::UserDelete { user: r.name },
         effect Effect::Demotes(&r.name);
     user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse:
-        |_service, r| AuthCommand::UserGrantRole { user: r.user, role: r.role };
+        |_hasher, r| AuthCommand::UserGrantRole { user: r.user, role: r.role };
     user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse:
-        |_service, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role },
+        |_hasher, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role },
         effect if r.role == ROOT { Effect::Demotes(&r.name) } else { Effect::Other };
     role_add(AuthRoleAddRequest) -> AuthRoleAddResponse:
-        |_service, r| AuthCommand::RoleAdd { role: r.name };
+        |_hasher, r| AuthCommand::RoleAdd { role: r.name };
     role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse:
-        |_service, r| AuthCommand::RoleDelete { role: r.role };
+        |_hasher, r| AuthCommand::RoleDelete { role: r.role };
     role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse:
-        |_service, r| {
+        |_hasher, r| {
             let given = r.perm.ok_or(ApiError::PermissionNotGiven)?;
             let permission = permission_from_proto(given).ok_or(ApiError::InvalidAuthManagement)?;
             AuthCommand::RoleGrantPermission { role: r.name, permission }
         };
     role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse:
-        |_service, r| AuthCommand::RoleRevokePermission {
+        |_hasher, r| AuthCommand::RoleRevokePermission {
             role: r.role,
             range: KeyRange { key: r.key, end: r.range_end },
         };
