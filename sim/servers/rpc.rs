@@ -99,7 +99,11 @@ impl Channel {
         }
         let request = AuthenticateRequest { name: user.into(), password: user.into() };
         let mut client = AuthClient::new(self.clone().without_login());
-        let token = client.authenticate(request).await.ok()?.into_inner().token;
+        let response = client.authenticate(request).await;
+        let error = response.as_ref().err();
+        self.world.recorder.note(|| format!("a login to group {group} ends with error {error:?}"));
+
+        let token = response.ok()?.into_inner().token;
         lock(&self.world.tokens).insert(login, token.clone());
         Some(token)
     }

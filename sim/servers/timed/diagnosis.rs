@@ -184,7 +184,12 @@ fn check_explained(
                 members.any(|host| names(finding, *host))
             }
             "impaired" => {
-                let mut members = faults.iter().flat_map(|it| &it.members);
+                // A handshake over such a link times out, so both of its ends can lack a connection.
+                let unusable = faults.iter().filter(|it| it.delay_us >= SECOND);
+                let ends = unusable.flat_map(|it| &it.links).map(|(_, to)| to);
+                let ends = ends.filter(|_| finding.problem.contains("its links"));
+
+                let mut members = faults.iter().flat_map(|it| &it.members).chain(ends);
                 members.any(|host| names(finding, *host))
             }
             DELAY => !absent.is_empty() || faults.iter().any(|it| it.delay_us > 10 * MS),

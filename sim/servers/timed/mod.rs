@@ -60,8 +60,8 @@ fn timing(plan: &Plan) -> Timing {
         step_us: POLL_US / 5,
         apply_us: 4 * MS,
         sync_us: 4 * plan.write_us + plan.sync_us + 2 * MS,
-        // The old segment's seal, the new one's header, and the directory.
-        syncs_in_a_row: 3,
+        // The directory for a spare segment, then the old one's seal, the new header and the directory again.
+        syncs_in_a_row: 4,
         redial_us: plan.election_us(),
         healthy_us: 5 * SECOND,
         ..Timing::of(plan)

@@ -48,6 +48,12 @@ impl Judge {
             return false;
         }
 
+        // A transfer is aborted after an election timeout, and takes a round trip and the order to campaign.
+        let link_us = paths.delay_us(|it| it.joins(member, other));
+        if 3 * link_us >= self.timing.election_us {
+            return false;
+        }
+
         let is_independent = paths.without(member).is_steady(other);
         if DISKS.iter().any(|disk| paths.repeated_wait_us(member, *disk) >= NEVER_US) {
             return is_independent;

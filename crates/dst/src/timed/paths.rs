@@ -112,11 +112,14 @@ impl Paths<'_> {
         self.delay_us(|it| it.device() == Some(device) && it.affects(member))
     }
 
-    /// Returns the time until a record is durable. It may have to wait for the batch before its own, and
-    /// each of the two for the WAL's other work.
+    /// A record may have to wait for the batch before its own, and each of the two for the WAL's other work.
+    fn syncs_until_durable(&self) -> u64 {
+        self.timing.syncs_in_a_row + 3
+    }
+
+    /// Returns the time until a record is durable.
     fn sync_us(&self, member: usize) -> u64 {
-        let each_us = self.timing.sync_us + self.disk_delay_us(member, Device::Wal);
-        (self.timing.syncs_in_a_row + 3) * each_us
+        self.syncs_until_durable() * (self.timing.sync_us + self.disk_delay_us(member, Device::Wal))
     }
 
     /// Returns how long the member's own WAL can hold up an entry that is committed. It does so before an
@@ -133,14 +136,15 @@ impl Paths<'_> {
         let wait_us = CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store);
 
         // A checkpoint is written only once the WAL has its entries.
-        let whole_us = wait_us + 2 * self.disk_delay_us(member, Device::Wal);
+        let wal_us = self.disk_delay_us(member, Device::Wal);
+        let longest_us = wait_us + self.syncs_until_durable() * wal_us;
         let filling_us = FILLING_ELECTIONS * self.timing.election_us;
-        if wait_us > filling_us || self.timing.has_large_writes && whole_us > filling_us {
+        if wait_us > filling_us || self.timing.has_large_writes && longest_us > filling_us {
             return NEVER_US;
         }
 
         match self.standard {
-            Standard::MembersUsed => whole_us,
+            Standard::MembersUsed => wait_us + 2 * wal_us,
             Standard::BestQuorum => wait_us,
         }
     }
@@ -151,6 +155,13 @@ impl Paths<'_> {
             Standard::MembersUsed => 2 * self.disk_delay_us(member, Device::Store),
             Standard::BestQuorum => 0,
         }
+    }
+
+    /// Like `history_us`, for the slowest member of the quickest quorum.
+    pub fn quorum_history_us(&self) -> u64 {
+        let mut waits_us = Vec::from_iter(self.present.iter().map(|it| self.history_us(*it)));
+        waits_us.sort_unstable();
+        waits_us.get(self.timing.members / 2).copied().unwrap_or(0)
     }
 
     /// A starved process may be waiting when the work arrives, and may have to wait again before its end.

@@ -200,8 +200,8 @@ impl Judge {
         tenure.from_us + self.timing.request_timeout_us
     }
 
-    /// Returns until when another group's change of leader can make the request's member, or `leader`, wait
-    /// for its store's disk.
+    /// Returns until when another group's change of leader can make the request's member, `leader` or the
+    /// quorum wait for a store's disk.
     fn history_saved_at_us(&self, request: &Request, leader: usize) -> u64 {
         let others = self.tenures.iter().filter(|(group, _)| **group != request.group);
         let changes = others.flat_map(|(_, tenures)| tenures.iter().map(|it| it.from_us));
@@ -210,6 +210,7 @@ impl Judge {
             let heard_us = changed_us + self.timing.election_us;
             let paths = self.paths(Standard::MembersUsed, changed_us, heard_us);
             let wait_us = paths.history_us(request.member).max(paths.history_us(leader));
+            let wait_us = wait_us.max(paths.quorum_history_us());
             if wait_us == 0 { 0 } else { heard_us + wait_us }
         };
         changes.filter(|at_us| *at_us <= request.ended_us).map(saved_at_us).max().unwrap_or(0)

@@ -328,11 +328,14 @@ impl<A: Application> World<A> {
         let (group, before) = (job.group(), job.applied());
         let dirty_before = live.applier().store().sizes().dirty_bytes;
         job.run();
-        if job.is_compaction() {
-            let dirty = live.applier().store().sizes().dirty_bytes;
-            live.dirtied_by_compaction += dirty.saturating_sub(dirty_before);
-        }
+        let dirtied = live.applier().store().sizes().dirty_bytes.saturating_sub(dirty_before);
+        let is_compaction = job.is_compaction();
         let ended = live.member.state.end_step(job, now_ms);
+
+        // A quarantine drops what the step has dirtied.
+        if is_compaction && !live.applier().is_quarantined(group) {
+            live.dirtied_by_compaction += dirtied;
+        }
         live.drop_views();
         match ended {
             Ok(more) => effects.extend(more),

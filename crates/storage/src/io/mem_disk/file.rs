@@ -80,7 +80,20 @@ impl MemFile {
             return Err(self.error("read", FaultKind::Io.error()));
         }
         let cached = folio_bytes.and(inode.cache.contents.as_ref());
-        let read = cached.unwrap_or(&inode.live).read(offset, buf);
+
+        // A direct read writes pending changes first, but not those that a failed sync has dropped.
+        let is_pending = |change: &Pending| match change {
+            Pending::Write { offset: at, data, .. } => {
+                *at < offset + len && offset < at + data.len() as u64
+            }
+            Pending::Length { .. } => true,
+        };
+        let reads_durable = is_direct
+            && offset + len <= inode.durable.len()
+            && !inode.pending.iter().any(is_pending);
+        let uncached = if reads_durable { &inode.durable } else { &inode.live };
+
+        let read = cached.unwrap_or(uncached).read(offset, buf);
         state.ops.read_bytes += read as u64;
         Ok(read)
     }

@@ -317,8 +317,10 @@ fn a_second_sync_after_a_failed_one_would_lie() {
         again.read_exact_at(&mut bytes, 0).unwrap();
         assert_eq!(&bytes, b"new", "the cache still shows it");
         again.sync_data().unwrap();
+        again.read_direct(&mut bytes, 0).unwrap();
         disk.crash_with(ALL);
-        disk.contents("/f").unwrap() == b"old"
+        assert_eq!(disk.contents("/f").unwrap(), bytes, "a direct read shows the device");
+        &bytes == b"old"
     });
     assert!(lost);
 }
