@@ -105,8 +105,14 @@ fn a_member_with_a_hung_disk_is_named_and_goes_on_serving() {
     scene.member(0).wait_until_serving();
     let _tracer = Tracer::of(scene.member(0));
 
-    // Only the three threads that share the WAL sync that often.
-    (0..90).for_each(|_| scene.ctl(1, "put k v"));
+    // Only the three threads that share the WAL sync that often. Each has its own count, and a follower
+    // can sync several puts at once.
+    for _ in 0..1_000 {
+        if scene.member(0).log_text().contains("a disk has stalled") {
+            break;
+        }
+        scene.ctl(1, "put k v");
+    }
     scene.member(0).wait_for_log(&["a disk has stalled", "wal"]);
     scene.member(0).wait_for_log(&["this member is impaired"]);
 
