@@ -7,6 +7,7 @@ use crate::kit::seed;
 use crate::nemesis::log_uniform;
 use crate::plan::{MS, SECOND};
 use crate::world::client::CallId;
+use quorate_engine::apply::{AppliedBatch, Outcome};
 use quorate_engine::core::config::SCAN_MS;
 use quorate_engine::types::limits::request_timeout_ms;
 use quorate_raft::types::prng::Prng;
@@ -47,6 +48,16 @@ impl<A: Application> World<A> {
     pub(super) fn record_admission(&mut self, m: usize, call: CallId) {
         let admission = Admission { m, process: self.slots[m].process, ticks: self.live(m).ticks };
         self.calls.admissions.insert(call, admission);
+    }
+
+    /// Once a physical compaction has been applied, its call waits for the removal without a timeout.
+    pub(super) fn exempt_compactions(&mut self, m: usize, batch: &AppliedBatch<A::Machine>) {
+        for entry in &batch.results {
+            let is_own = entry.id == self.live(m).member.core.request_id(entry.id.seq);
+            if is_own && matches!(entry.result, Ok(Outcome::Compacting)) {
+                self.calls.admissions.remove(&entry.id.seq);
+            }
+        }
     }
 
     /// Checks a call that its client gives up. The member's time is counted in ticks, because a

@@ -396,6 +396,8 @@ impl<A: Application> World<A> {
         let node = self.slots[m].node;
         let group = batch.group;
         self.time_applied(m, group, batch.index)?;
+        self.exempt_compactions(m, batch);
+
         // Skip configuration changes that the replica had already applied (up to index `before`).
         // It does not decide again whether to accept those, so there is no decision to check.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
