@@ -18,6 +18,7 @@ mod own_stores;
 mod processes;
 mod queue;
 mod real_files;
+mod recoveries;
 mod service;
 mod simulated_services;
 mod simulation;

@@ -471,6 +471,15 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         node: NodeId,
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
+        self.stand_alone_after(0, node)
+    }
+
+    /// Like `stand_alone`, but each log skips `gap` indexes.
+    pub(crate) fn stand_alone_after(
+        &mut self,
+        gap: u64,
+        node: NodeId,
+    ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
         assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted groups");
         self.groups
@@ -487,6 +496,9 @@ impl<M: StateMachine> Applier<M> {
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {
             let meta = &mut state.meta;
             meta.conf = ConfState::of_voters(vec![node]);
+            if !meta.is_empty() {
+                meta.applied.0 += gap;
+            }
             meta.installed = (meta.applied, meta.term);
             (group, meta.applied, meta.term)
         };

@@ -123,6 +123,17 @@ pub fn stand_alone_reporting<M: StateMachine>(
     tail: Tail,
     on_dropped: &mut dyn FnMut(&str, &str),
 ) -> Result<(), BootError> {
+    stand_alone_after(0, disk, config, tail, on_dropped)
+}
+
+/// Like `stand_alone_reporting`, but each log skips `gap` indexes, which the lost members may have used.
+pub(crate) fn stand_alone_after<M: StateMachine>(
+    gap: u64,
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+    tail: Tail,
+    on_dropped: &mut dyn FnMut(&str, &str),
+) -> Result<(), BootError> {
     let path = config.store_path();
     let mut member = caught_up(disk, config, tail)?;
     let node = member.core.config().node;
@@ -135,7 +146,7 @@ pub fn stand_alone_reporting<M: StateMachine>(
     // `caught_up` may have applied membership changes from the log. They have no lasting effect,
     // because `Applier::stand_alone` below replaces the membership.
     report_dropped_groups(&member.state.applier, on_dropped);
-    let starts = member.state.applier.stand_alone(node)?;
+    let starts = member.state.applier.stand_alone_after(gap, node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
 

@@ -89,16 +89,20 @@ impl Clock {
         self.peers.insert(peer, reading);
     }
 
-    /// Returns the offset that a majority supports. If fewer are known, it is the lowest of at least two
-    /// members.
+    /// Returns the offset that a majority supports. There is none while this member knows fewer clocks, or
+    /// has yet to apply a reset of the time.
     pub fn agree(&self, root: &ClusterState, own: (NodeId, Reading)) -> Option<i64> {
+        if self.peers.values().any(|it| it.epoch > self.epoch) {
+            return None;
+        }
+
         let vote = |it: &Reading| if it.epoch == self.epoch { it.vote_ms } else { it.wall_ms };
         let readings = self.of_voters(root, own);
         let voters = root.voters().count();
         let mut votes: Vec<i64> = readings.iter().map(vote).collect();
         votes.sort_unstable();
-        let lowest = || Some(self.peers.values().map(vote).min()?.min(vote(&own.1)));
-        let agreed = votes.into_iter().nth_back(voters / 2).or_else(lowest)?;
+        let agreed = votes.into_iter().nth_back(voters / 2)?;
+
         // While voters are missing, one slow clock could otherwise hide the time for which all were down.
         let is_plausible = |it: &&Reading| vote(it).saturating_sub(it.wall_ms) < REFUTED_MS;
         let plausible: Vec<i64> = readings.iter().filter(is_plausible).map(vote).collect();
@@ -150,7 +154,7 @@ mod tests {
             (3, &[9, 5, 6], Some(6)),
             (3, &[1, 5, 6], Some(5)),
             (4, &[9, 9, 5, 6], Some(6)),
-            (5, &[5, 9], Some(5)),
+            (5, &[5, 9], None),
         ];
         for (voters, offsets, expected) in cases {
             let member = |id| Member { id: NodeId(id), ..Member::default() };

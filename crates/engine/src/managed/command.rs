@@ -34,6 +34,7 @@ const ADVANCE: u8 = 1;
 const OPEN_SESSION: u8 = 2;
 const APPLY_ONCE: u8 = 3;
 const CLOSE_SESSION: u8 = 4;
+const APPLY_ONCE_WITH_DIGEST: u8 = 5;
 const RECLAIMS: u8 = 1;
 const HAS_EPOCH: u8 = 2;
 
@@ -65,8 +66,8 @@ pub enum Operation<C = Bytes> {
     OpenSession { id: SessionId, ttl_ms: u64 },
     /// Removes a session.
     CloseSession { id: SessionId },
-    /// Applies a command, unless the session has done so. `digest` is the checksum of the encoded
-    /// command, which decoding fills in.
+    /// Applies a command, unless the session has done so. `digest` identifies the command. If it
+    /// is 0, decoding fills in the checksum of the encoded command.
     ApplyOnce { id: SessionId, sequence: u64, digest: u32, command: C },
 }
 
@@ -117,6 +118,13 @@ impl<C: std::fmt::Debug> std::fmt::Debug for Command<C> {
 }
 
 impl Command {
+    /// Returns the digest of a command in a session, if decoding could not compute it. That needs cluster
+    /// version 5.
+    pub(super) fn explicit_digest(&self) -> Option<u32> {
+        let Operation::ApplyOnce { digest, command, .. } = &self.operation else { return None };
+        (*digest != 0 && *digest != crc32(command)).then_some(*digest)
+    }
+
     /// Returns whether every release of the engine can decode this command.
     pub(super) fn is_plain(&self) -> bool {
         self.stamp == Stamp::NONE && matches!(self.operation, Operation::Apply(_))
@@ -165,9 +173,11 @@ impl Command {
                 out.put_u64_le(id.0);
             }
             Operation::ApplyOnce { id, sequence, .. } => {
-                out.put_u8(APPLY_ONCE);
+                let digest = self.explicit_digest();
+                out.put_u8(if digest.is_some() { APPLY_ONCE_WITH_DIGEST } else { APPLY_ONCE });
                 out.put_u64_le(id.0);
                 put_varint(out, *sequence);
+                out.extend(digest.into_iter().flat_map(u32::to_le_bytes));
             }
         }
     }
@@ -211,11 +221,18 @@ impl Command {
                 let id = SessionId(r.u64_le("session")?);
                 r.finish().ok().map(|()| Operation::CloseSession { id })
             }
-            APPLY_ONCE => {
+            kind @ (APPLY_ONCE | APPLY_ONCE_WITH_DIGEST) => {
                 let id = SessionId(r.u64_le("session")?);
                 let sequence = r.varint("sequence")?;
+                let digest =
+                    (kind == APPLY_ONCE_WITH_DIGEST).then(|| r.u32_le("digest")).transpose()?;
                 let command = rest(r);
-                Some(Operation::ApplyOnce { id, sequence, digest: crc32(&command), command })
+
+                // Each command has only one encoding.
+                let checksum = crc32(&command);
+                let is_needless = digest == Some(0) || digest == Some(checksum);
+                let digest = digest.unwrap_or(checksum);
+                (!is_needless).then_some(Operation::ApplyOnce { id, sequence, digest, command })
             }
             _ => None,
         };
@@ -254,12 +271,14 @@ mod tests {
             (Stamp { version: 2, epoch: 0, time_ms: 300, reclaims: true }, SessionId(7));
         let once =
             Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: EMPTY_LIST };
-        let cases: [(_, &[u8]); 5] = [
+        let unordered = Operation::ApplyOnce { id, sequence: 9, digest: 6, command: EMPTY_LIST };
+        let cases: [(_, &[u8]); 6] = [
             (Operation::Apply(EMPTY_LIST), &[0, 0]),
             (Operation::Advance, &[1]),
             (Operation::OpenSession { id, ttl_ms: 5 }, &[2, 7, 0, 0, 0, 0, 0, 0, 0, 5]),
             (Operation::CloseSession { id }, &[4, 7, 0, 0, 0, 0, 0, 0, 0]),
             (once, &[3, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0]),
+            (unordered, &[5, 7, 0, 0, 0, 0, 0, 0, 0, 9, 6, 0, 0, 0, 0]),
         ];
         for (operation, tail) in cases {
             let command = Command { stamp, operation };
@@ -272,7 +291,7 @@ mod tests {
     #[test]
     fn arbitrary_bytes_decode_to_what_they_encode_or_not_at_all() {
         let mut runner = proptest::test_runner::TestRunner::deterministic();
-        let tails = proptest::collection::vec(0..5_u8, 0..16);
+        let tails = proptest::collection::vec(0..6_u8, 0..20);
         let check = |tail: Vec<u8>| {
             let bytes = Bytes::from([&[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, STAMPED], &tail[..]].concat());
             let command = decoded(&bytes).filter(|it| !it.is_plain());

@@ -11,6 +11,7 @@
 pub mod backup;
 mod clock;
 mod command;
+mod digest;
 mod directories;
 mod error;
 mod header;
@@ -35,5 +36,6 @@ pub use sessions::Reply;
 pub use status::{GroupStatus, PeerProgress};
 pub use view::Indexed;
 
+pub(crate) use digest::unordered_digest;
 pub(crate) use error::urls;
 pub(crate) use services::{Diverged, Needs};

@@ -2,7 +2,7 @@
 
 use super::group::is_home;
 use super::{Config, Group, Node, StartError, identity};
-use crate::boot::force_new_cluster::{Tail, stand_alone_reporting};
+use crate::boot::force_new_cluster::{Tail, stand_alone_after};
 use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
 use crate::core::config::CoreConfig;
@@ -16,6 +16,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+
+/// The log indexes that a forced new cluster skips. The lost members may have used some of them, and a
+/// stream that is resumed from there must find its commands gone instead of others in their place.
+const RECOVERY_GAP: u64 = 1 << 40;
 
 impl<M> Node<M>
 where
@@ -111,7 +115,8 @@ fn force_new_cluster(
     let core = offline_core(stored.cluster, stored.node);
     let boot = config.boot_config(machine_type, core, Bootstrap::Never);
     let mut lost = Vec::new();
-    stand_alone_reporting(disk, boot, Tail::Kept, &mut |group, _| lost.push(group.to_string()))?;
+    let on_dropped = &mut |group: &str, _: &str| lost.push(group.to_string());
+    stand_alone_after(RECOVERY_GAP, disk, boot, Tail::Kept, on_dropped)?;
     Ok(lost)
 }
 

@@ -9,7 +9,7 @@ use crate::effects::action::Action;
 use crate::io::Clock;
 use crate::managed::{AnyView, Diverged, Indexed, Managed, Request};
 use crate::multiraft::output::ApplyJob;
-use crate::runtime::shared::{ExitReason, Shared, lock};
+use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::runtime::{Frontend, Observation};
 use quorate_storage::types::map::Map;
@@ -141,7 +141,8 @@ impl Frontend for NodeFrontend {
             tracing::info!(group, "this member's replica matches the majority's again");
         }
         if let Err(error) = shared.frontend.diverged.save(&*shared.io.disk, diverged) {
-            shared.end(ExitReason::Storage(error));
+            tracing::error!(%error, "cannot record which replicas differ; after a restart, they serve until they are \
+                 compared again");
         }
     }
 

@@ -10,7 +10,9 @@ use crate::cluster::state::ClusterState;
 use crate::codec::proposal::{decode_serde, encode_serde};
 use crate::effects::action::{Action, Answer, AnswerOf, Token};
 use crate::io::Mono;
-use crate::managed::{AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError};
+use crate::managed::{
+    AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError, unordered_digest,
+};
 use crate::node::group::watch::{Commands, Watch};
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
@@ -36,6 +38,7 @@ pub struct Group<M: StateMachine> {
     machine_type: &'static MachineType,
     encode: fn(&M::Command) -> Option<Bytes>,
     decode: fn(&[u8]) -> Option<M::Command>,
+    digest: fn(&M::Command) -> Option<u32>,
 }
 
 impl<M: StateMachine> Group<M> {
@@ -50,6 +53,7 @@ impl<M: StateMachine> Group<M> {
             machine_type: MachineType::of::<M>(),
             encode: encode_serde,
             decode: decode_serde,
+            digest: unordered_digest,
         }
     }
 
@@ -103,7 +107,8 @@ impl<M: StateMachine> Group<M> {
         sequence: u64,
         command: M::Command,
     ) -> Result<M::Reply, RequestError> {
-        let once = |command| Operation::ApplyOnce { id: session, sequence, digest: 0, command };
+        let digest = (self.digest)(&command).unwrap_or(0);
+        let once = |command| Operation::ApplyOnce { id: session, sequence, digest, command };
         self.submit_command(command, once).await
     }
 

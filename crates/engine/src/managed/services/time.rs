@@ -7,6 +7,7 @@ use crate::managed::clock::Reading;
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, NodeId};
+use quorate_raft::Replica;
 use std::collections::BTreeMap;
 
 /// A wall clock is logged if it differs from the replicated time by this much more than a reading can be late.
@@ -95,13 +96,16 @@ pub(super) fn review(core: &mut Core<Managed>) {
     core.extension.clock.agreed_offset_ms = agree(core);
 }
 
-/// Returns whether a command for `group` can get a time. A group's only replica must keep working
-/// without the other members.
+/// Returns whether a command for `group` can get a time. A group with a quorum of its own must keep
+/// working without the other members. Its time then runs on from the last one that was applied.
 pub(super) fn is_known(core: &Core<Managed>, group: GroupId) -> bool {
     let has_waited = |started_ms| core.now_ms() >= started_ms + core.config().election_ms();
+    let is_placed = core.root().catalogue.placement(group).is_some();
+    let has_own_quorum = |it: &Replica| it.leads_alone() || is_placed && !it.leader().is_none();
+
     core.extension.clock.agreed_offset_ms.is_some()
         || core.root().version < ClusterVersion::V3
-        || core.replica(group).is_some_and(|replica| replica.leads_alone())
+        || core.replica(group).is_some_and(has_own_quorum)
             && core.extension.schedule.started_ms.is_some_and(has_waited)
 }
 
