@@ -157,11 +157,16 @@ impl Paths<'_> {
         }
     }
 
-    /// Like `history_us`, for the slowest member of the quickest quorum.
+    /// Returns by how much `history_us` can delay the quickest quorum of WALs.
     pub fn quorum_history_us(&self) -> u64 {
-        let mut waits_us = Vec::from_iter(self.present.iter().map(|it| self.history_us(*it)));
-        waits_us.sort_unstable();
-        waits_us.get(self.timing.members / 2).copied().unwrap_or(0)
+        let of_quorum = |wait_us: &dyn Fn(usize) -> u64| {
+            let mut waits_us = Vec::from_iter(self.present.iter().map(|it| wait_us(*it)));
+            waits_us.sort_unstable();
+            waits_us.get(self.timing.members / 2).copied().unwrap_or(0)
+        };
+
+        let with_history_us = of_quorum(&|voter| self.sync_us(voter) + self.history_us(voter));
+        with_history_us - of_quorum(&|voter| self.sync_us(voter))
     }
 
     /// A starved process may be waiting when the work arrives, and may have to wait again before its end.

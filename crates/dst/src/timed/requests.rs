@@ -200,20 +200,25 @@ impl Judge {
         tenure.from_us + self.timing.request_timeout_us
     }
 
-    /// Returns until when another group's change of leader can make the request's member, `leader` or the
-    /// quorum wait for a store's disk.
+    /// Returns until when a change of leader can make the request wait for a store's disk.
     fn history_saved_at_us(&self, request: &Request, leader: usize) -> u64 {
-        let others = self.tenures.iter().filter(|(group, _)| **group != request.group);
-        let changes = others.flat_map(|(_, tenures)| tenures.iter().map(|it| it.from_us));
-
-        let saved_at_us = |changed_us: u64| {
+        let saved_at_us = |(group, changed_us): (GroupId, u64)| {
             let heard_us = changed_us + self.timing.election_us;
             let paths = self.paths(Standard::MembersUsed, changed_us, heard_us);
-            let wait_us = paths.history_us(request.member).max(paths.history_us(leader));
-            let wait_us = wait_us.max(paths.quorum_history_us());
+
+            // In the request's own group, `settled_at_us` allows for its member and the leader.
+            let mut wait_us = paths.quorum_history_us();
+            if group != request.group {
+                wait_us = wait_us.max(paths.history_us(request.member));
+                wait_us = wait_us.max(paths.history_us(leader));
+            }
             if wait_us == 0 { 0 } else { heard_us + wait_us }
         };
-        changes.filter(|at_us| *at_us <= request.ended_us).map(saved_at_us).max().unwrap_or(0)
+
+        let tenures = self.tenures.iter();
+        let changes = tenures.flat_map(|(group, all)| all.iter().map(|it| (*group, it.from_us)));
+        let earlier = changes.filter(|(_, at_us)| *at_us <= request.ended_us);
+        earlier.map(saved_at_us).max().unwrap_or(0)
     }
 
     /// A member that was out of touch with a leader may be fetching a snapshot. If a crash interrupts
