@@ -126,6 +126,20 @@ fn writes_resume_at_once_if_the_target_of_a_transfer_crashes() {
 }
 
 #[test]
+fn a_member_with_a_hung_wal_promises_no_vote() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let [hung, healthy] = cluster.others(leader).try_into().unwrap();
+    hang_wal(&mut cluster, hung);
+    write_everywhere(&mut cluster, 3_000);
+
+    let term = |cluster: &Cluster| cluster.member(healthy).core.soft(ROOT).unwrap().term;
+    let before = term(&cluster);
+    cluster.crash(leader);
+    cluster.run(10_000);
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
 fn a_member_with_a_hung_store_does_not_get_the_leadership_back() {
     let (mut cluster, hung) = Cluster::led(3, 1, |_| {});
     let [one, other] = cluster.others(hung).try_into().unwrap();

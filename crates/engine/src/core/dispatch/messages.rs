@@ -153,6 +153,8 @@ impl<M: StateMachine> Core<M> {
                 self.health.on_takeover(&self.facts, from);
                 self.follow_transfer(term, message);
             }
+            // The vote could not follow, so the candidate would only raise its term again and again.
+            MessageBody::PreVote { .. } if self.is_wal_hung() => {}
             MessageBody::Vote { forced: true, .. } => self.follow_transfer(term.prev(), message),
             _ => self.facts.host.receive(message),
         }
