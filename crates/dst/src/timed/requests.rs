@@ -356,6 +356,7 @@ impl Judge {
             let at_leader = Request { member: leader, ..request.clone() };
             let start_us =
                 request.began_us.max(self.settled_at_us(&at_leader, tenure) + restart_us);
+            let start_us = start_us.max(self.history_saved_at_us(&at_leader, leader));
             if until_us <= start_us {
                 continue;
             }
