@@ -3,6 +3,7 @@
 use super::failures::Scene;
 use crate::damage::{flip_in, store};
 use crate::harness::{Member, WAIT_TIMEOUT, free_port, http_get};
+use crate::http_client::HttpClient;
 use crate::keyspaces::{ctl, ctl_until_ok};
 use crate::space::SmallDisk;
 use crate::space::full_disk::fill;
@@ -106,12 +107,13 @@ fn a_member_with_a_hung_disk_is_named_and_goes_on_serving() {
     let _tracer = Tracer::of(scene.member(0));
 
     // Only the three threads that share the WAL sync that often. Each has its own count, and a follower
-    // can sync several puts at once.
+    // can sync several puts at once. The puts must be quick, or the checkpoints would reach it first.
+    let client = HttpClient::new(&scene.member(1).client());
     for _ in 0..1_000 {
         if scene.member(0).log_text().contains("a disk has stalled") {
             break;
         }
-        scene.ctl(1, "put k v");
+        client.post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#);
     }
     scene.member(0).wait_for_log(&["a disk has stalled", "wal"]);
     scene.member(0).wait_for_log(&["this member is impaired"]);
