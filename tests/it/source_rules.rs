@@ -185,6 +185,8 @@ const PROTOBUF_MODULES: [&str; 5] =
 /// Individual files that wrap the operating system or a library, each with the otherwise banned
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
+    // Its test needs collections whose order is random.
+    ("crates/engine/src/managed/digest.rs", &["HashMap", "HashSet"]),
     // This file starts the Tokio runtime and the thread for a node that an application embeds.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
     ("crates/storage/src/io/os_disk/mod.rs", &["std::fs"]),
