@@ -235,7 +235,9 @@ impl Scenario<'_> {
         let mut fates = vec![Fate::Reverted; self.members.len()];
         fates[0] = Fate::Intact;
         self.cause_outage(&fates, false).await;
-        let _ = world.with(0, |machine| machine.disk.unlink(Path::new("/data/member/history")));
+        for history in ["/data/member/history", "/data/member/wal/history"] {
+            let _ = world.with(0, |machine| machine.disk.unlink(Path::new(history)));
+        }
         self.restart(reverted);
         self.put(reverted, "other").await;
         for _ in 0..2 {

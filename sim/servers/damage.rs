@@ -52,7 +52,7 @@ pub async fn inject(world: &Arc<World>, host: usize, fault: Fault, seed: u64) {
         lowest >= 2 * PAGE_BYTES as u64 && !world.plan.on(Fault::NoSpace)
     } else {
         let mut segments = disk.files();
-        segments.retain(|path| path.starts_with(WAL_DIR));
+        segments.retain(|path| path.starts_with(WAL_DIR) && !path.ends_with("history"));
         let path = &segments[rng.below(segments.len() as u64) as usize];
         let is_mirrored = disk.contents(path).is_some_and(|it| it.get(WAL_FORMAT_AT) == Some(&2));
         damage_file(&disk, path, SECTOR_BYTES, fault, &mut rng);

@@ -193,10 +193,6 @@ impl Judge {
         // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
         let catch_up_us = self.timing.redial_us + self.timing.tick_us + 3 * write_us;
 
-        // The member may wait for the store's own saving of the history, and then saves it again.
-        let history_us = self.paths(Standard::MembersUsed, now_us, now_us).history_us(member);
-        let catch_up_us = catch_up_us + 2 * history_us;
-
         for away in self.away.iter_mut().filter(|it| it.member == member && ends(it.how)) {
             away.until_us = away.until_us.min(now_us + catch_up_us);
             away.has_returned = true;

@@ -9,6 +9,8 @@ use crate::plan::{MS, Plan};
 
 /// The syncs of the checkpoint that is running, and of the one that a write may have to wait for.
 const CHECKPOINT_SYNCS: u64 = 16;
+/// The history file's own sync, and that of its directory.
+const HISTORY_SYNCS: u64 = 2;
 
 /// The load fills the memory for unsaved writes in about this many election timeouts. A store that needs
 /// longer is overloaded, and its backlog has no bound.
@@ -149,26 +151,6 @@ impl Paths<'_> {
         }
     }
 
-    /// Returns how long a change of leader can hold up the WAL, while a file beside the store is saved.
-    pub fn history_us(&self, member: usize) -> u64 {
-        match self.standard {
-            Standard::MembersUsed => 2 * self.disk_delay_us(member, Device::Store),
-            Standard::BestQuorum => 0,
-        }
-    }
-
-    /// Returns by how much `history_us` can delay the quickest quorum of WALs.
-    pub fn quorum_history_us(&self) -> u64 {
-        let of_quorum = |wait_us: &dyn Fn(usize) -> u64| {
-            let mut waits_us = Vec::from_iter(self.present.iter().map(|it| wait_us(*it)));
-            waits_us.sort_unstable();
-            waits_us.get(self.timing.members / 2).copied().unwrap_or(0)
-        };
-
-        let with_history_us = of_quorum(&|voter| self.sync_us(voter) + self.history_us(voter));
-        with_history_us - of_quorum(&|voter| self.sync_us(voter))
-    }
-
     /// A starved process may be waiting when the work arrives, and may have to wait again before its end.
     fn cpu_us(&self, member: usize) -> u64 {
         2 * self.delay_us(|it| it.fault == Fault::Starved && it.affects(member))
@@ -261,9 +243,9 @@ impl Paths<'_> {
             let pre_vote_us = self.step_us(candidate) + self.round_us(candidate, false);
             let vote_us = self.sync_us(candidate) + self.round_us(candidate, true);
 
-            // The winner saves what it has heard of its peers' WALs, beside its store.
-            let vote_us = vote_us + self.checkpoint_us(candidate);
-            2 * pre_vote_us + vote_us
+            // The winner saves what it has heard of its peers' WALs.
+            let history_us = self.timing.sync_us + self.disk_delay_us(candidate, Device::Wal);
+            2 * pre_vote_us + vote_us + HISTORY_SYNCS * history_us
         };
         self.present.iter().map(of_candidate).max().unwrap_or(NEVER_US).min(NEVER_US)
     }

@@ -152,8 +152,7 @@ impl Judge {
                 continue;
             }
 
-            let saved_us = self.history_saved_at_us(request, leader);
-            let ready_us = saved_us.max(self.refetched_at_us(request, &paths));
+            let ready_us = self.refetched_at_us(request, &paths);
             let start_us = from_us.max(self.settled_at_us(request, tenure)).max(ready_us);
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
@@ -198,27 +197,6 @@ impl Judge {
 
         // A later absence has taken the quorum, or the member can only read.
         tenure.from_us + self.timing.request_timeout_us
-    }
-
-    /// Returns until when a change of leader can make the request wait for a store's disk.
-    fn history_saved_at_us(&self, request: &Request, leader: usize) -> u64 {
-        let saved_at_us = |(group, changed_us): (GroupId, u64)| {
-            let heard_us = changed_us + self.timing.election_us;
-            let paths = self.paths(Standard::MembersUsed, changed_us, heard_us);
-
-            // In the request's own group, `settled_at_us` allows for its member and the leader.
-            let mut wait_us = paths.quorum_history_us();
-            if group != request.group {
-                wait_us = wait_us.max(paths.history_us(request.member));
-                wait_us = wait_us.max(paths.history_us(leader));
-            }
-            if wait_us == 0 { 0 } else { heard_us + wait_us }
-        };
-
-        let tenures = self.tenures.iter();
-        let changes = tenures.flat_map(|(group, all)| all.iter().map(|it| (*group, it.from_us)));
-        let earlier = changes.filter(|(_, at_us)| *at_us <= request.ended_us);
-        earlier.map(saved_at_us).max().unwrap_or(0)
     }
 
     /// A member that was out of touch with a leader may be fetching a snapshot. If a crash interrupts
@@ -356,7 +334,6 @@ impl Judge {
             let at_leader = Request { member: leader, ..request.clone() };
             let start_us =
                 request.began_us.max(self.settled_at_us(&at_leader, tenure) + restart_us);
-            let start_us = start_us.max(self.history_saved_at_us(&at_leader, leader));
             if until_us <= start_us {
                 continue;
             }

@@ -32,26 +32,6 @@ impl DiskFile {
     }
 }
 
-/// The places where a task waits for a disk. Each runs one operation at a time.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum DiskUser {
-    WalWorker,
-    StoreWorker,
-    /// The WAL worker, while it saves the member's history beside the store.
-    History,
-}
-
-impl DiskUser {
-    const ALL: [DiskUser; 3] = [DiskUser::WalWorker, DiskUser::StoreWorker, DiskUser::History];
-
-    fn file(self) -> DiskFile {
-        match self {
-            DiskUser::WalWorker => DiskFile::Wal,
-            DiskUser::StoreWorker | DiskUser::History => DiskFile::Store,
-        }
-    }
-}
-
 /// A running operation, and the check that saw it first.
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
@@ -62,9 +42,10 @@ struct Sighting {
 
 #[derive(Debug, Default)]
 pub(super) struct DiskStalls {
-    /// For each user, a number that grows at both ends of an operation, and so is odd in between.
-    marks: [AtomicU64; DiskUser::ALL.len()],
-    sightings: Mutex<[Option<Sighting>; DiskUser::ALL.len()]>,
+    /// For each file, a number that grows at both ends of an operation, and so is odd in between. One
+    /// worker uses each file, for one operation at a time.
+    marks: [AtomicU64; DiskFile::ALL.len()],
+    sightings: Mutex<[Option<Sighting>; DiskFile::ALL.len()]>,
 }
 
 /// Marks an operation as running, until it is dropped.
@@ -77,16 +58,16 @@ impl Drop for Operation<'_> {
 }
 
 impl DiskStalls {
-    pub fn begin(&self, user: DiskUser) -> Operation<'_> {
-        let mark = &self.marks[user as usize];
+    pub fn begin(&self, file: DiskFile) -> Operation<'_> {
+        let mark = &self.marks[file as usize];
         let before = mark.fetch_add(1, Relaxed);
-        debug_assert!(before.is_multiple_of(2), "{user:?} runs two operations at once");
+        debug_assert!(before.is_multiple_of(2), "two operations on {file:?} run at once");
         Operation(mark)
     }
 
-    /// Returns a number that identifies the running operation of `user`, if it has one.
-    pub fn running(&self, user: DiskUser) -> Option<u64> {
-        Some(self.marks[user as usize].load(Relaxed)).filter(|mark| !mark.is_multiple_of(2))
+    /// Returns a number that identifies the running operation on `file`, if there is one.
+    pub fn running(&self, file: DiskFile) -> Option<u64> {
+        Some(self.marks[file as usize].load(Relaxed)).filter(|mark| !mark.is_multiple_of(2))
     }
 
     /// Looks at the running operations, and returns the files of those that have just stalled.
@@ -94,12 +75,12 @@ impl DiskStalls {
         let mut sightings = lock(&self.sightings);
         let mut stalled = Vec::new();
 
-        for user in DiskUser::ALL {
-            let mark = self.marks[user as usize].load(Relaxed);
-            match &mut sightings[user as usize] {
+        for file in DiskFile::ALL {
+            let mark = self.marks[file as usize].load(Relaxed);
+            match &mut sightings[file as usize] {
                 Some(seen) if seen.mark == mark => {
                     if !std::mem::replace(&mut seen.is_stalled, true) {
-                        stalled.push(user.file());
+                        stalled.push(file);
                     }
                 }
                 outdated => {
@@ -110,23 +91,16 @@ impl DiskStalls {
             }
         }
 
-        stalled.dedup();
         stalled
     }
 
     pub fn stalled_for(&self, file: DiskFile, now: Mono) -> Option<Duration> {
-        let users = DiskUser::ALL.into_iter().filter(|user| user.file() == file);
-        users.filter_map(|user| self.stalled_since(user)).min().map(|since| now.since(since))
+        self.stalled_since(file).map(|since| now.since(since))
     }
 
-    /// Returns whether the WAL worker is held up, by either disk.
-    pub fn holds_up_wal(&self) -> bool {
-        [DiskUser::WalWorker, DiskUser::History].iter().any(|it| self.stalled_since(*it).is_some())
-    }
-
-    fn stalled_since(&self, user: DiskUser) -> Option<Mono> {
-        let seen = lock(&self.sightings)[user as usize].filter(|seen| seen.is_stalled)?;
-        (self.running(user) == Some(seen.mark)).then_some(seen.since)
+    pub fn stalled_since(&self, file: DiskFile) -> Option<Mono> {
+        let seen = lock(&self.sightings)[file as usize].filter(|seen| seen.is_stalled)?;
+        (self.running(file) == Some(seen.mark)).then_some(seen.since)
     }
 }
 
@@ -141,7 +115,7 @@ mod tests {
     #[test]
     fn a_stall_is_reported_once_and_ends_with_its_operation() {
         let stalls = DiskStalls::default();
-        let operation = stalls.begin(DiskUser::WalWorker);
+        let operation = stalls.begin(DiskFile::Wal);
         let reports = [1, 2, 3].map(|second| stalls.check(at(second)));
 
         assert_eq!(reports, [vec![], vec![DiskFile::Wal], vec![]]);
@@ -156,7 +130,7 @@ mod tests {
     fn a_disk_that_is_always_busy_has_not_stalled() {
         let stalls = DiskStalls::default();
         for second in 0..5 {
-            let _operation = stalls.begin(DiskUser::StoreWorker);
+            let _operation = stalls.begin(DiskFile::Store);
             assert_eq!(stalls.check(at(second)), []);
         }
     }
@@ -166,7 +140,7 @@ mod tests {
         let stalls = DiskStalls::default();
         assert_eq!(stalls.check(at(0)), []);
 
-        let _operation = stalls.begin(DiskUser::WalWorker);
+        let _operation = stalls.begin(DiskFile::Wal);
         assert_eq!(stalls.check(at(60)), []);
         assert_eq!(stalls.stalled_for(DiskFile::Wal, at(60)), None);
     }

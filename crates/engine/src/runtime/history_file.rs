@@ -1,9 +1,12 @@
-//! The files that keep a member's `History` across restarts: `member/history` and `member/diverged`.
+//! The files that keep a member's `History` across restarts: `member/diverged`, and a `history` on
+//! each disk. The WAL and the store both save the history, and neither may wait for the other's disk.
 //!
 //! The history changes all the time, so it is overwritten in place. Each record has its own checksum
 //! and is true by itself, so a torn write loses only some evidence. The checksum is keyed with the
 //! directory's ID, which voids a file that an earlier member has left.
 
+use super::disk_stalls::DiskFile;
+use super::shared::lock;
 use crate::boot::marker_file::MarkerFile;
 use crate::identity::{Conflict, History, Run};
 use crate::io::{Disk, File, OpenMode};
@@ -11,7 +14,7 @@ use crate::transport::keyed;
 use crate::types::{Incarnation, StorageError};
 use bytes::{Buf, BufMut};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 const HISTORY: &str = "history";
 const DIVERGED: &str = "diverged";
@@ -19,7 +22,61 @@ const DIVERGED: &str = "diverged";
 const RECORD_BYTES: usize = 40;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) struct HistoryFile {
+pub(super) struct HistoryFiles {
+    disk: Arc<dyn Disk>,
+    diverged: MarkerFile,
+    beside_store: Mutex<HistoryFile>,
+    beside_wal: Mutex<HistoryFile>,
+}
+
+impl HistoryFiles {
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        data_dir: &Path,
+        wal_dir: &Path,
+        incarnation: Incarnation,
+    ) -> HistoryFiles {
+        let member_dir = data_dir.join("member");
+        let file_in = |dir: &Path| Mutex::new(HistoryFile::new(disk.clone(), dir, incarnation));
+        HistoryFiles {
+            diverged: MarkerFile::new(member_dir.join(DIVERGED), incarnation),
+            beside_store: file_in(&member_dir),
+            beside_wal: file_in(wal_dir),
+            disk,
+        }
+    }
+
+    /// Returns the history for the process `own`. A member without peers has diverged from nobody:
+    /// the operator has forced a new cluster from it.
+    pub fn load(&self, own: Run, has_peers: bool) -> Result<History, StorageError> {
+        if !has_peers {
+            self.diverged.remove(&*self.disk)?;
+        }
+
+        // An unreadable history is treated like a torn one.
+        let mut runs = lock(&self.beside_store).read_runs().unwrap_or_default();
+        runs.extend(lock(&self.beside_wal).read_runs().unwrap_or_default());
+
+        let mut history = History::new(own, runs);
+        if self.diverged.read(&*self.disk)?.is_some() {
+            history.verdict = Some(Conflict::Diverged);
+        }
+        Ok(history)
+    }
+
+    pub fn save_divergence(&self) -> Result<(), StorageError> {
+        self.diverged.write(&*self.disk, "")
+    }
+
+    pub fn save(&self, beside: DiskFile, runs: Vec<Run>) -> Result<(), StorageError> {
+        match beside {
+            DiskFile::Store => lock(&self.beside_store).save(runs),
+            DiskFile::Wal => lock(&self.beside_wal).save(runs),
+        }
+    }
+}
+
+struct HistoryFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     incarnation: Incarnation,
@@ -29,28 +86,8 @@ pub(super) struct HistoryFile {
 }
 
 impl HistoryFile {
-    pub fn new(disk: Arc<dyn Disk>, data_dir: &Path, incarnation: Incarnation) -> HistoryFile {
-        let dir = data_dir.join("member");
-        HistoryFile { disk, dir, incarnation, file: None, saved: Vec::new() }
-    }
-
-    /// Returns the history for the process `own`. A member without peers has diverged from nobody:
-    /// the operator has forced a new cluster from it.
-    pub fn load(&self, own: Run, has_peers: bool) -> Result<History, StorageError> {
-        let diverged = self.diverged_file();
-        if !has_peers {
-            diverged.remove(&*self.disk)?;
-        }
-        // An unreadable history is treated like a torn one.
-        let mut history = History::new(own, self.read_runs().unwrap_or_default());
-        if diverged.read(&*self.disk)?.is_some() {
-            history.verdict = Some(Conflict::Diverged);
-        }
-        Ok(history)
-    }
-
-    fn diverged_file(&self) -> MarkerFile {
-        MarkerFile::new(self.dir.join(DIVERGED), self.incarnation)
+    fn new(disk: Arc<dyn Disk>, dir: &Path, incarnation: Incarnation) -> HistoryFile {
+        HistoryFile { disk, dir: dir.into(), incarnation, file: None, saved: Vec::new() }
     }
 
     fn read_runs(&self) -> Result<Vec<Run>, StorageError> {
@@ -65,12 +102,8 @@ impl HistoryFile {
         Ok(bytes.chunks_exact(RECORD_BYTES).filter_map(parse).collect())
     }
 
-    pub fn save_divergence(&self) -> Result<(), StorageError> {
-        self.diverged_file().write(&*self.disk, "")
-    }
-
     /// Writes `runs`, unless they have not changed.
-    pub fn save(&mut self, runs: Vec<Run>) -> Result<(), StorageError> {
+    fn save(&mut self, runs: Vec<Run>) -> Result<(), StorageError> {
         if runs == self.saved {
             return Ok(());
         }

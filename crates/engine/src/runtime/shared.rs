@@ -270,10 +270,10 @@ impl<F: Frontend> Shared<F> {
         self.has_verdicts.store(has_verdicts, Ordering::Release);
     }
 
-    /// Returns whether the WAL has been waiting for a disk for over a second.
+    /// Returns whether the WAL has been waiting for its disk for over a second.
     #[doc(hidden)]
     pub fn is_wal_stalled(&self) -> bool {
-        self.disk_stalls.holds_up_wal()
+        self.disk_stalls.stalled_since(DiskFile::Wal).is_some()
     }
 
     /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.

@@ -1,7 +1,7 @@
 //! Starts and stops the tasks and peer connections of a member.
 
 use super::clean_shutdown::CleanShutdownFile;
-use super::history_file::HistoryFile;
+use super::history_file::HistoryFiles;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
 use super::probation::{CallerCheck, check_unseen_members, was_always_alone};
@@ -83,11 +83,12 @@ pub async fn start<F: Frontend>(
     let has_peers = applier.root().members.len() > 1;
     let outdated = OutdatedFile::new(data_dir, incarnation);
     let earlier_exit = outdated.read(&*io.disk, has_peers);
-    let history_file = HistoryFile::new(io.disk.clone(), data_dir, incarnation);
+    let wal_dir = engine.log.wal.dir();
+    let history_files = HistoryFiles::new(io.disk.clone(), data_dir, wal_dir, incarnation);
     let batches = engine.core.recovered_batches();
     let run = Run { member: node, process: origin, first: batches, last: batches };
     let mut history =
-        history_file.load(run, has_peers).map_err(|error| OpenError::Boot(error.into()))?;
+        history_files.load(run, has_peers).map_err(|error| OpenError::Boot(error.into()))?;
     if let Some(reason) = earlier_exit.map_err(|error| OpenError::Boot(error.into()))? {
         // No peer may mistake this process for the member while it shuts down.
         history.verdict = Some(match reason {
@@ -100,7 +101,7 @@ pub async fn start<F: Frontend>(
     }
 
     let streams = Streams::new(node);
-    streams.set_history(history, history_file);
+    streams.set_history(history, history_files);
     let local = LocalIdentity { cluster, node, incarnation, server_version, peer_urls };
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());

@@ -19,7 +19,7 @@ mod apply_threads;
 mod core_task;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
-use super::disk_stalls::{self, DiskUser};
+use super::disk_stalls::{self, DiskFile};
 use super::mailbox::Mailbox;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
@@ -220,9 +220,9 @@ impl<F: Frontend> Router<F> {
         answered.wake();
     }
 
-    async fn save_history(&self, user: DiskUser) -> Result<(), StorageError> {
-        let _operation = self.shared.disk_stalls.begin(user);
-        self.streams.save_history()?;
+    async fn save_history(&self, beside: DiskFile) -> Result<(), StorageError> {
+        let _operation = self.shared.disk_stalls.begin(beside);
+        self.streams.save_history(beside)?;
         wait_for_disk(&*self.shared.io.tasks).await;
         Ok(())
     }
@@ -304,7 +304,7 @@ impl<F: Frontend> StoreTask<F> {
             self.worker.next(),
             Some(StoreStep::Job(StoreJob::Serve { .. } | StoreJob::Install(_)))
         );
-        let operation = (!is_transfer).then(|| shared.disk_stalls.begin(DiskUser::StoreWorker));
+        let operation = (!is_transfer).then(|| shared.disk_stalls.begin(DiskFile::Store));
         let effects = self.worker.step()?;
         wait_for_disk(&*shared.io.tasks).await;
         drop(operation);
@@ -323,7 +323,7 @@ impl<F: Frontend> StoreTask<F> {
         let mut history_due = clock.now();
         while !self.worker.is_over() {
             if clock.now() >= history_due {
-                self.router.save_history(DiskUser::StoreWorker).await?;
+                self.router.save_history(DiskFile::Store).await?;
                 history_due = clock.now() + STORE_UPKEEP;
             }
 
@@ -364,6 +364,6 @@ impl<F: Frontend> StoreTask<F> {
                 }
             }
         }
-        self.router.streams.save_history()
+        self.router.streams.save_history(DiskFile::Store)
     }
 }

@@ -425,6 +425,11 @@ impl Wal {
         Ok(names.iter().any(|name| segment::sequence_of_name(name).is_some()))
     }
 
+    #[doc(hidden)]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the identity of the member that owns this WAL.
     pub fn identity(&self) -> &WalIdentity {
         &self.identity

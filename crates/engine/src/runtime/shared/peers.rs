@@ -18,7 +18,7 @@ use crate::effects::action::{Action, NotAdmitted};
 use crate::identity;
 use crate::io::{Io, LogLimiter, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
-use crate::runtime::history_file::HistoryFile;
+use crate::runtime::history_file::HistoryFiles;
 use crate::runtime::{Frontend, Observation};
 use crate::transport::book::Release;
 use crate::transport::{
@@ -68,7 +68,7 @@ pub struct Streams<F: Frontend> {
     duplicates: Mutex<BTreeMap<NodeId, Mono>>,
     /// Whether each peer has announced that it is about to stop.
     stopping: Mutex<BTreeMap<NodeId, bool>>,
-    history_file: Mutex<Option<HistoryFile>>,
+    history_files: OnceLock<HistoryFiles>,
     /// The ID of this member's data directory; set by `start`.
     directory: OnceLock<Incarnation>,
 }
@@ -88,7 +88,7 @@ impl<F: Frontend> Streams<F> {
             unknown_call: Mutex::default(),
             duplicates: Mutex::default(),
             stopping: Mutex::default(),
-            history_file: Mutex::default(),
+            history_files: OnceLock::new(),
             directory: OnceLock::new(),
         })
     }

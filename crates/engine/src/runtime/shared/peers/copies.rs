@@ -7,7 +7,8 @@ use crate::io::Mono;
 use crate::multiraft::wire::NodeMessage;
 use crate::repair::{RepairAction, RepairMessage, WalPosition};
 use crate::runtime::Frontend;
-use crate::runtime::history_file::HistoryFile;
+use crate::runtime::disk_stalls::DiskFile;
+use crate::runtime::history_file::HistoryFiles;
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::transport::{Refusal, RefusedBy};
 use crate::types::version::ClusterVersion;
@@ -29,22 +30,22 @@ fn positions(message: &NodeMessage) -> &[WalPosition] {
 }
 
 impl<F: Frontend> Streams<F> {
-    pub(in crate::runtime) fn set_history(&self, history: History, file: HistoryFile) {
+    pub(in crate::runtime) fn set_history(&self, history: History, files: HistoryFiles) {
         lock(&self.book).history = history;
-        *lock(&self.history_file) = Some(file);
+        assert!(self.history_files.set(files).is_ok(), "the history is set once");
     }
 
-    /// Saves what has changed, and waits for the disk. A full disk only postpones that.
-    pub(in crate::runtime) fn save_history(&self) -> Result<(), StorageError> {
-        let mut file = lock(&self.history_file);
-        let Some(file) = file.as_mut() else { return Ok(()) };
+    /// Saves what has changed on one disk, and waits for that. A full disk only postpones it.
+    pub(in crate::runtime) fn save_history(&self, beside: DiskFile) -> Result<(), StorageError> {
+        let Some(files) = self.history_files.get() else { return Ok(()) };
         let book = lock(&self.book);
         let is_kept = book.cluster_version() >= ClusterVersion::V4 && book.roster().len() > 1;
         let (verdict, runs) = (book.history.verdict, book.history.runs());
         drop(book);
-        let saved = match verdict {
-            Some(Conflict::Diverged) => file.save_divergence(),
-            _ if is_kept => file.save(runs),
+
+        let saved = match (verdict, beside) {
+            (Some(Conflict::Diverged), DiskFile::Store) => files.save_divergence(),
+            _ if is_kept => files.save(beside, runs),
             _ => Ok(()),
         };
         saved.or_else(|error| if error.is_no_space() { Ok(()) } else { Err(error) })

@@ -6,7 +6,7 @@ use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::Effect;
 use crate::io::Mono;
 use crate::multiraft::output::{SoftState, Stepped};
-use crate::runtime::disk_stalls::DiskUser;
+use crate::runtime::disk_stalls::DiskFile;
 use crate::runtime::shared::Shared;
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
@@ -94,7 +94,7 @@ impl<F: Frontend> Driver<F> {
     /// Returns for how many whole ticks the store's operation has been running. Unlike its age, that
     /// leaves out a pause of the whole process.
     fn count_store_ticks(&mut self, shared: &Shared<F>) -> u64 {
-        let running = shared.disk_stalls.running(DiskUser::StoreWorker);
+        let running = shared.disk_stalls.running(DiskFile::Store);
         self.store_operation = match self.store_operation {
             Some((seen, ticks)) if running == Some(seen) => Some((seen, ticks + 1)),
             _ => running.map(|operation| (operation, 0)),

@@ -3,7 +3,7 @@
 use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::Effect;
 use crate::io::tasks::wait_for_disk;
-use crate::runtime::disk_stalls::DiskUser;
+use crate::runtime::disk_stalls::DiskFile;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::tasks::Router;
 use crate::runtime::{Frontend, Observation};
@@ -50,7 +50,10 @@ impl WalJobs {
             stop: None,
             appended_bytes: 0,
         };
-        WalJobs(Mutex::new(Queue { wal: Some(Box::new(wal)), ..Queue::default() }))
+
+        // Recovery may have shortened the last process's run, which must not overlap this one's.
+        let queue = Queue { wal: Some(Box::new(wal)), must_save_history: true, ..Queue::default() };
+        WalJobs(Mutex::new(queue))
     }
 
     pub fn add(&self, jobs: Vec<WalJob>) {
@@ -146,7 +149,7 @@ impl Wal {
         router: &Router<F>,
     ) -> Result<Vec<Action<F::Machine>>, StorageError> {
         if std::mem::take(&mut self.must_save_history) {
-            router.save_history(DiskUser::History).await?;
+            router.save_history(DiskFile::Wal).await?;
         }
 
         // The results arrive together, so that a vote and the WAL's new length leave together.
@@ -176,7 +179,7 @@ impl Wal {
         let began = shared.io.clock.now();
         let bytes_before = self.worker.wal.appended_bytes();
 
-        let operation = shared.disk_stalls.begin(DiskUser::WalWorker);
+        let operation = shared.disk_stalls.begin(DiskFile::Wal);
         results.extend(self.worker.step()?);
         wait_for_disk(&*shared.io.tasks).await;
         drop(operation);
@@ -199,7 +202,7 @@ impl Wal {
     async fn maintain<F: Frontend>(&mut self, shared: &Shared<F>) -> Result<(), StorageError> {
         self.upkeep_steps -= 1;
 
-        let _operation = shared.disk_stalls.begin(DiskUser::WalWorker);
+        let _operation = shared.disk_stalls.begin(DiskFile::Wal);
         if let Maintenance::NoRoom(error) = self.worker.maintain()? {
             tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
         }
