@@ -102,9 +102,12 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     wait_for_output(proxy, "put through proxy", "OK");
     let target = follower(proxy, "");
     ok(&target.members[0], "migrate forward");
-    post(old, "lease/grant", r#"{"ID":7,"TTL":60}"#);
-    for member in [&*proxy, &target.members[0]] {
-        assert!(ok(member, "lease keep-alive --once 7").contains("TTL(60)"));
+
+    // One lease each. The proxy answers a second stream for a lease only with its next renewal, after a third
+    // of the TTL, unless it has already seen the first stream end.
+    for (lease, member) in [(7, &*proxy), (8, &target.members[0])] {
+        post(old, "lease/grant", &format!(r#"{{"ID":{lease},"TTL":60}}"#));
+        assert!(ok(member, &format!("lease keep-alive --once {lease}")).contains("TTL(60)"));
     }
 }
 
