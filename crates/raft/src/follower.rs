@@ -19,6 +19,8 @@ pub struct Follower {
     /// Local read-index requests that were forwarded to the leader and await its reply.
     pub forwarded: Forwarded,
     pub ignored: Option<Box<IgnoredPreVote>>,
+    /// Whether it has granted a pre-vote since it lost its leader.
+    pub has_deferred: bool,
 }
 
 /// A pre-vote request that came while the leader seemed alive. Its sender may merely have noticed the

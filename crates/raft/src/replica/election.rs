@@ -130,17 +130,25 @@ impl Replica {
             return;
         }
         let logs = (last.1, last.0).cmp(&(common.log.last_term(), common.log.last()));
-        match self.state {
-            // A follower that has just voted waits for the result.
-            State::Follower(_) if logs.is_lt() && common.log.last_term() == common.term() => {
-                probe("raft/longer-log-campaigns");
-                self.campaign_soon(fx);
+        match &self.state {
+            // A follower that has just voted waits for the result. One that has granted a pre-vote would
+            // split the vote with that candidate.
+            State::Follower(follower) if logs.is_lt() => {
+                if !follower.has_deferred && common.log.last_term() == common.term() {
+                    probe("raft/longer-log-campaigns");
+                    self.campaign_soon(fx);
+                }
+                return;
             }
             State::PreCandidate(_) if logs.then(common.id().cmp(&from)).is_gt() => {
                 self.become_follower(common.term(), NodeId::NONE, fx);
                 self.on_hurry(DEFERRAL_TICKS, fx);
             }
             _ => {}
+        }
+
+        if let State::Follower(follower) = &mut self.state {
+            follower.has_deferred = true;
         }
     }
 
