@@ -40,6 +40,9 @@ impl<F: Frontend> Streams<F> {
         let Some(files) = self.history_files.get() else { return Ok(()) };
         let book = lock(&self.book);
         let is_kept = book.cluster_version() >= ClusterVersion::V4 && book.roster().len() > 1;
+        // An earlier release would leave a second file to become outdated.
+        let beside =
+            if book.cluster_version() >= ClusterVersion::V5 { beside } else { DiskFile::Store };
         let (verdict, runs) = (book.history.verdict, book.history.runs());
         drop(book);
 
