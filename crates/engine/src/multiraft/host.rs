@@ -46,7 +46,8 @@ pub struct TrimPolicy {
     /// Maximum total bytes of the entries that are kept for slow followers. This limit takes
     /// precedence over `keep_entries`.
     pub keep_bytes: u64,
-    /// Minimum number of entries to trim at once. A smaller trim is not worth a WAL record.
+    /// Minimum number of entries to trim at once, while the log is within `keep_bytes`. A smaller trim is
+    /// not worth a WAL record.
     pub step_entries: u64,
 }
 
@@ -328,7 +329,9 @@ impl Host {
         let index =
             held.min(by_entries.max(by_bytes)).min(applied).max(damaged.unwrap_or_default());
         let first = slot.replica.log_start().0;
-        if damaged.is_some() || index.0 >= first.0.saturating_add(policy.step_entries.max(1)) {
+        let is_too_large = by_bytes > first;
+        let step = if is_too_large { 1 } else { policy.step_entries.max(1) };
+        if damaged.is_some() || index.0 >= first.0.saturating_add(step) {
             slot.sizes.trim(index);
             self.step(group, Input::Trim { index });
         }

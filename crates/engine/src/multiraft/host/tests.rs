@@ -75,6 +75,30 @@ fn a_group_is_quiet_only_once_its_entries_are_durable_and_applied() {
 }
 
 #[test]
+fn a_few_large_entries_are_trimmed_to_the_limit_in_bytes() {
+    let mut host = follower();
+    host.policy = TrimPolicy { keep_entries: 5_000, keep_bytes: 1 << 20, step_entries: 1_000 };
+
+    let entry = |index| Entry {
+        term: BOOT_TERM,
+        index: LogIndex(index),
+        kind: EntryKind::Command,
+        data: vec![0; 400 << 10].into(),
+    };
+    let last = LogIndex(FIRST.0 + 9);
+    let entries = (FIRST.0..=last.0).map(entry).collect();
+    let (prev_index, prev_term) = (BOOT_INDEX, BOOT_TERM);
+    receive(&mut host, MessageBody::Append { prev_index, prev_term, commit: last, entries });
+    persist(&mut host);
+    while let Some(&index) = handed_out(&mut host).last() {
+        host.applied(GROUP, index, Vec::new());
+    }
+
+    host.trim(GROUP, last, false);
+    assert_eq!(host.replica(GROUP).unwrap().log_start().0, LogIndex(last.0 - 2));
+}
+
+#[test]
 fn a_group_is_not_quiet_until_its_new_term_is_durable() {
     let mut host = follower();
     let (term, body) = (Term(2), MessageBody::Heartbeat { commit: BOOT_INDEX, context: 0 });
