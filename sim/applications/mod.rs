@@ -3,7 +3,7 @@
 
 #[expect(dead_code, reason = "the planted bugs are for the tests of `Simulation`")]
 #[path = "../../examples/tests/node/ledger.rs"]
-mod ledger;
+pub mod ledger;
 #[expect(
     dead_code,
     clippy::disallowed_methods,

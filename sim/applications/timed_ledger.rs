@@ -6,7 +6,7 @@ use quorate_engine::{
     Context, LogIndex, OpenContext, Records, Restorer, Sessions, StoreDir, StoreError, StoreMachine,
 };
 
-/// The number that a migration appends.
+/// The number that a migration appends, before its time.
 const MIGRATED: u64 = u64::MAX;
 
 pub struct TimedLedger<const VERSION: u32> {
@@ -48,7 +48,8 @@ impl<const VERSION: u32> StoreMachine for TimedLedger<VERSION> {
     }
 
     fn migrate(&mut self, _: u32) -> Result<(), StoreError> {
-        self.ledger.apply(MIGRATED).map(drop)
+        self.ledger.apply(MIGRATED)?;
+        self.ledger.apply(self.now_ms).map(drop)
     }
 
     fn commit(&mut self, index: LogIndex) -> Result<(), StoreError> {

@@ -56,6 +56,7 @@ mod rpc;
 mod run_state;
 mod select;
 mod session;
+mod shards;
 mod spreading;
 mod tasks;
 mod tenants;
@@ -92,12 +93,13 @@ type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
 /// The parts that run one cluster at a time.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 7] = [
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 8] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
     (Part::Copies, copies::plan, |world| Box::pin(copies::run(world))),
     (Part::Application, application::plan, |world| Box::pin(application::run(world))),
+    (Part::Shards, application::plan, |world| Box::pin(shards::run(world))),
     (Part::Timed, Plan::clone, |world| Box::pin(timed::run(world))),
     (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
 ];

@@ -175,6 +175,7 @@ pub enum Part {
     Copies,
     Application,
     Timeouts,
+    Shards,
     /// A timed run, which has no other part. The suffix `/timed:1` selects it.
     Timed,
 }
@@ -185,13 +186,14 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
         (_, Part::Timed) => plan.is_timed,
         _ if plan.is_timed => false,
-        (Some(only), _) if only <= Part::Timeouts as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Shards as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
         (_, Part::Migration) => plan.on(Fault::Migration),
         (_, Part::Copies) => plan.on(Fault::Copies),
         (_, Part::Application) => plan.on(Fault::Stop) && plan.on(Fault::CreateGroup),
+        (_, Part::Shards) => plan.on(Fault::Crash) && plan.on(Fault::MoveGroup),
         (_, Part::Timeouts) => plan.on(Fault::SlowLink),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
@@ -220,6 +222,8 @@ pub fn space() -> Space {
         Migration,
         Main,
         Copies,
+        Shards,
+        Shards,
     ];
     // The others would change the run before the branch.
     let can_aim = |it: &Fault| is_act(*it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;

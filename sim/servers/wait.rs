@@ -43,7 +43,17 @@ impl World {
                 self.sleep_us(POLL_US).await;
             }
         };
-        match race(poll, self.stall(&AtomicBool::new(false))).await {
+        self.require(rule, goal, poll).await
+    }
+
+    /// Runs `work`, and reports a stall as a violation of `rule`.
+    pub async fn require(
+        &self,
+        rule: &'static str,
+        goal: &str,
+        work: impl Future<Output = ()>,
+    ) -> Checked {
+        match race(work, self.stall(&AtomicBool::new(false))).await {
             First::A(()) => Ok(()),
             First::B(stalled) => stalled.or_fail(rule, goal),
         }

@@ -122,4 +122,6 @@ pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
 #[doc(inline)]
 pub use types::version::ClusterVersion;
 #[doc(inline)]
-pub use types::{ClusterId, Error, GroupId, LogIndex, Member, NodeId, StorageError, Term};
+pub use types::{
+    ClusterId, Error, GroupId, LogIndex, Member, NodeId, ReplicaFailure, StorageError, Term,
+};

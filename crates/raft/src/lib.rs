@@ -284,6 +284,7 @@ impl Config {
 /// What a replica's host is waiting for from its disk.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[doc(hidden)]
 pub enum DiskWait {
     /// At most entries, and for no longer than usual.
     #[default]

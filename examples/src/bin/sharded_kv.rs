@@ -115,9 +115,9 @@ async fn serve(node: &Node<Shard>, address: &str) -> Result<(), Box<dyn Error>> 
                 eprintln!("waiting for the other members: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            // The member is stopping, and `exited` has the reason.
+            // The member is stopping, and `stopped` has the reason.
             Err(RequestError::Engine(quorate_engine::Error::Stopped)) => {
-                return Ok(node.exited().await?);
+                return Ok(node.stopped().await?);
             }
             Err(error) => return Err(error.into()),
         }
@@ -136,7 +136,7 @@ async fn main() -> Result<(), String> {
     let config = Config::new("sharded-kv", dir, url, peers);
     let node = Node::start(config).await.map_err(|error| error.to_string())?;
     tokio::select! {
-        exit = node.exited() => exit.map_err(|error| error.to_string()),
+        exit = node.stopped() => exit.map_err(|error| error.to_string()),
         end = serve(&node, address) => end.map_err(|error| error.to_string()),
         _ = tokio::signal::ctrl_c() => node.shutdown().await.map_err(|error| error.to_string()),
     }

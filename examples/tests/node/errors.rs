@@ -196,15 +196,14 @@ async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
     stop_all([node]).await;
 }
 
-/// The panic aborts the process, so the test runs itself as a child.
+/// A panic in the default group aborts the process, so the test runs itself as a child.
 #[tokio::test]
 async fn a_panic_in_apply_names_the_group_and_the_index() {
     const VARIABLE: &str = "QUORATE_PANIC_DIR";
     if let Some(dir) = std::env::var_os(VARIABLE) {
         let url = free_url();
         let node = start(&Config::new("test", dir, &url, [&url])).await;
-        settle(async || node.create_group("orders").await).await.unwrap();
-        return put(&group(&node, "orders").await, PANIC, "").await;
+        return put(&group(&node, "default").await, PANIC, "").await;
     }
     let dir = TempDir::new("panic");
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
@@ -212,6 +211,6 @@ async fn a_panic_in_apply_names_the_group_and_the_index() {
         child.args(["a_panic_in_apply", "--nocapture"]).env(VARIABLE, &dir.0).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     let index = text.lines().find_map(|line| line.strip_prefix("planted at index ")).expect(&text);
-    assert!(text.contains(&format!("log entry {index} of Raft group \"orders\"")), "{text}");
+    assert!(text.contains(&format!("log entry {index} of Raft group \"default\"")), "{text}");
     assert!(!output.status.success());
 }

@@ -7,9 +7,10 @@ use quorate_engine::{Config, Node, PeerTls, RequestError};
 
 const GUIDE: &str = include_str!("../../../docs/engine/README.md");
 const BANK: &str = include_str!("../../src/bin/bank.rs");
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 10] = [
     GUIDE,
     include_str!("../../../docs/engine/cluster.md"),
+    include_str!("../../../docs/engine/failed-groups.md"),
     include_str!("../../../docs/engine/operations.md"),
     include_str!("../../../docs/engine/sessions.md"),
     include_str!("../../../docs/engine/simulator-features.md"),
@@ -18,10 +19,11 @@ const PAGES: [&str; 9] = [
     include_str!("../../../docs/engine/upgrades.md"),
     include_str!("../../../docs/engine/waiting.md"),
 ];
-const SOURCES: [&str; 10] = [
+const SOURCES: [&str; 11] = [
     BANK,
     include_str!("../../src/bin/sharded_kv.rs"),
     include_str!("../../src/bin/sqlite.rs"),
+    include_str!("failures.rs"),
     include_str!("guide.rs"),
     include_str!("operations.rs"),
     include_str!("own_connections.rs"),

@@ -11,6 +11,10 @@ pub const POISON: &str = "poisoned-key";
 /// Writing this key panics.
 pub const PANIC: &str = "panicking-key";
 
+/// A `flush` after this key was written blocks while `FLUSH_GATE` is locked.
+pub const SLOW_FLUSH: &str = "slow-flush-key";
+pub static FLUSH_GATE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Writing this key blocks while `GATE` is locked.
 pub const SLOW: &str = "slow-key";
 pub static GATE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -63,6 +67,14 @@ impl StateMachine for Shard {
 
     fn trees(&mut self) -> Vec<&mut Tree> {
         self.inner.trees()
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        let is_slow = sharded_kv::get(&self.view(), SLOW_FLUSH)?.is_some();
+        while is_slow && FLUSH_GATE.try_lock().is_err() {
+            std::thread::sleep(crate::harness::POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     fn frees_space(command: &Command) -> bool {

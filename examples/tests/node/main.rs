@@ -4,7 +4,9 @@
 
 mod batches;
 mod compat;
+mod copies;
 mod errors;
+mod failures;
 mod groups;
 mod guide;
 mod harness;

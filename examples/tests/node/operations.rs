@@ -174,6 +174,7 @@ async fn a_survivor_becomes_a_cluster_and_its_learners_are_promoted() {
 
     let stores = configs[0].data_dir.join("member/state");
     std::fs::remove_dir_all(&stores).unwrap();
-    let error = Node::<Machine>::start(configs[0].clone()).await.unwrap_err();
+    let node = Node::<Machine>::start(configs[0].clone()).await.unwrap();
+    let error = node.exited().await.unwrap_err();
     assert!(error.to_string().contains("its files were deleted"), "{error}");
 }

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::UNIX_EPOCH;
 
-const ALL: [usize; 3] = [0, 1, 2];
+pub const ALL: [usize; 3] = [0, 1, 2];
 /// Polls often, because some conditions make progress by writing once in each poll.
 pub const WAIT: Wait = crate::temporary::WAIT.every_ms(10);
 const DAY_MS: u64 = 86_400_000;
 
 /// Starts three processes that run the calling test up to here, and creates the groups.
-fn start(groups: &[&str]) -> Service {
+pub fn start(groups: &[&str]) -> Service {
     tally::run_if_member();
     let service = start_processes();
     WAIT.until("the cluster takes writes", || service.ask(0, "add default 0") == "0");
@@ -44,41 +44,41 @@ pub fn start_processes() -> Service {
 }
 
 impl Service {
-    fn file(&self, member: usize, name: &str) -> PathBuf {
+    pub fn file(&self, member: usize, name: &str) -> PathBuf {
         self.dir.0.join(format!("{member}.{name}"))
     }
 
-    fn set(&self, members: &[usize], name: &str) {
+    pub fn set(&self, members: &[usize], name: &str) {
         members.iter().for_each(|member| fs::write(self.file(*member, name), "").unwrap());
     }
 
-    fn clear(&self, members: &[usize], name: &str) {
+    pub fn clear(&self, members: &[usize], name: &str) {
         members.iter().for_each(|member| fs::remove_file(self.file(*member, name)).unwrap());
     }
 
-    fn restart(&mut self, members: &[usize]) {
+    pub fn restart(&mut self, members: &[usize]) {
         members.iter().for_each(|member| self.kill(*member));
         members.iter().for_each(|member| self.spawn(*member));
     }
 
-    fn log(&self, member: usize) -> String {
+    pub fn log(&self, member: usize) -> String {
         fs::read_to_string(self.file(member, "log")).unwrap()
     }
 
     #[track_caller]
-    fn await_log(&self, members: &[usize], text: &str) {
+    pub fn await_log(&self, members: &[usize], text: &str) {
         WAIT.until(text, || members.iter().any(|member| self.log(*member).contains(text)));
     }
 
     #[track_caller]
-    fn number(&self, member: usize, line: &str) -> u64 {
+    pub fn number(&self, member: usize, line: &str) -> u64 {
         let reply = self.ask(member, line);
         reply.parse().unwrap_or_else(|_| panic!("{line}: {reply}"))
     }
 
     /// Waits until member 0 has checkpointed all that it has applied. A checkpoint begins only once the
     /// one before is durable.
-    fn await_checkpoint(&self) {
+    pub fn await_checkpoint(&self) {
         for _ in 0..3 {
             let syncs = || self.log(0).matches("synced default").count();
             let before = syncs();
@@ -87,7 +87,7 @@ impl Service {
         }
     }
 
-    fn total(&self, metric: &str) -> u64 {
+    pub fn total(&self, metric: &str) -> u64 {
         ALL.iter().map(|member| self.number(*member, &format!("metric {metric}"))).sum()
     }
 
@@ -139,6 +139,25 @@ fn a_time_that_has_jumped_can_be_reset() {
     assert_eq!(it.number(2, &format!("once a {session} 1")), 1);
 }
 
+#[requires(faketime)]
+#[test]
+fn a_minority_that_starts_first_with_wrong_clocks_moves_no_time() {
+    let mut it = start(&[]);
+    let wrong = [it.add_member(), it.add_member()];
+    WAIT.until("five members vote", || it.ask(0, "voters") == "5 5");
+    let session = it.number(0, "open default");
+
+    ALL.into_iter().for_each(|member| it.kill(member));
+    it.set(&wrong, "+365d");
+    it.restart(&wrong);
+    assert_eq!(it.ask(wrong[0], "begin-default"), "ok");
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    it.restart(&ALL);
+
+    assert_eq!(wrong.map(|member| it.days_off(member, "default")), [0; 2]);
+    assert_eq!(it.number(0, &format!("once default {session} 1")), 1);
+}
+
 #[test]
 fn a_store_is_opened_with_its_version_after_a_kill_around_a_migration() {
     let mut it = start(&[]);
@@ -184,10 +203,9 @@ fn a_foreign_store_is_refused_with_the_cause() {
             .iter()
             .for_each(|name| _ = fs::copy(file(member, group, name), file(0, 2, name)).unwrap());
         it.spawn(0);
-        WAIT.until("the start ends", || {
-            it.has_exited(0) || it.log(0).contains("started the member")
-        });
-        assert!(it.log(0).contains(&cause), "{}", it.log(0));
+        WAIT.until(&cause, || it.ask(0, "failure a").contains(&cause));
+        assert_eq!(it.number(0, "get b"), it.number(1, "get b"));
+        it.kill(0);
         names
             .iter()
             .zip(&originals)
@@ -233,7 +251,17 @@ fn a_store_that_differs_is_named_and_is_not_copied() {
 
 #[test]
 fn a_store_that_differs_stays_refused_until_it_matches() {
-    let mut it = start(&["a"]);
+    check_refused_until_it_matches(start(&["a"]));
+}
+
+#[test]
+fn a_store_that_differs_stays_refused_if_that_cannot_be_written() {
+    let it = start(&["a"]);
+    fs::create_dir(it.dir.0.join("1/member/diverged-groups.tmp")).unwrap();
+    check_refused_until_it_matches(it);
+}
+
+fn check_refused_until_it_matches(mut it: Service) {
     let reads = ["stale", "get a"];
     it.set(&[1], "other-hash");
     let sums = ["add default 1", "add a 1"].map(|line| it.ask(0, line));

@@ -54,8 +54,12 @@ impl Service {
 
     /// Adds a member with the request `add-member`, starts it, and returns its number.
     pub fn add_member(&mut self) -> usize {
+        self.add_member_with("add-member")
+    }
+
+    pub fn add_member_with(&mut self, request: &str) -> usize {
         let (member, url) = (self.urls.len(), free_url());
-        let reply = self.ask(0, &format!("add-member {url}"));
+        let reply = self.ask(0, &format!("{request} {url}"));
         assert!(!reply.starts_with("error"), "{reply}");
         self.urls.push(url);
         self.addresses.push(free_address());
@@ -74,7 +78,7 @@ impl Service {
         status.lines().find_map(|line| Some(line.strip_prefix("VmHWM:")?.trim().to_owned()))
     }
 
-    fn send(&self, member: usize, line: &str) -> std::io::Result<String> {
+    pub fn send(&self, member: usize, line: &str) -> std::io::Result<String> {
         let mut stream = TcpStream::connect(self.addresses[member])?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(format!("{line}\n").as_bytes())?;

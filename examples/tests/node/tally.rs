@@ -81,14 +81,19 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
             tally.switches.hang(&format!("open-filled-{}", tally.name));
         }
         tally.switches.hang(&format!("open-{}", tally.name));
+        tally.switches.check(&format!("open-fails-{}", tally.name))?;
         let index = LogIndex(tally.state.index);
         Ok((tally, index))
     }
 
     fn apply_with(&mut self, amount: u64, at: ApplyContext) -> Result<u64, StoreError> {
         self.switches.hang(&format!("apply-{}", self.name));
-        self.state.sum +=
-            amount * u64::from(self.version) + u64::from(self.switches.has("miscounts"));
+        self.switches.check(&format!("apply-fails-{}", self.name))?;
+        assert!(!self.switches.has(&format!("apply-panics-{}", self.name)), "a planted panic");
+
+        let miscounts = self.switches.has("miscounts")
+            || self.switches.has(&format!("miscounts-{}", self.name));
+        self.state.sum += amount * u64::from(self.version) + u64::from(miscounts);
         self.state.last_command = at.index.0;
         Ok(self.state.sum)
     }
@@ -111,6 +116,7 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
     /// The tests kill only processes, so the page cache is durable enough.
     fn sync(&mut self) -> Result<(), StoreError> {
         self.switches.hang(&format!("sync-{}", self.name));
+        self.switches.check(&format!("sync-fails-{}", self.name))?;
         eprintln!("synced {}", self.name);
         if self.switches.has("slow-sync") {
             std::thread::sleep(Duration::from_millis(50));
@@ -131,10 +137,13 @@ impl<const VERSION: u32> StoreMachine for Tally<VERSION> {
     }
 
     fn snapshot(&mut self) -> Result<Records, StoreError> {
+        self.switches.hang(&format!("snapshot-{}", self.name));
         self.switches.check("snapshot-fails")?;
         self.switches.check(&format!("snapshot-fails-{}", self.name))?;
         let large = self.switches.has("large").then(|| Ok(vec![7; LARGE_BYTES]));
-        let state = self.switches.check("record-fails").map(|()| encode(&self.state));
+        let lost = u64::from(self.switches.has(&format!("incomplete-{}", self.name)));
+        let state = State { sum: self.state.sum - lost, ..self.state };
+        let state = self.switches.check("record-fails").map(|()| encode(&state));
         let slow =
             if self.switches.has(&format!("slow-records-{}", self.name)) { 10_000 } else { 0 };
         Ok(Box::new((0..slow).map(|_| Ok(SLOW_RECORD.into())).chain(large).chain([state])))
@@ -154,6 +163,7 @@ impl<const VERSION: u32> Restorer for Tally<VERSION> {
     fn push(&mut self, record: &[u8]) -> Result<(), StoreError> {
         self.switches.check("push-fails")?;
         if record == SLOW_RECORD {
+            self.switches.hang("push");
             eprintln!("at a slow record");
             std::thread::sleep(Duration::from_millis(200));
         } else if record != vec![7; LARGE_BYTES] {
@@ -183,6 +193,24 @@ async fn answer<const V: u32>(
             let id = |word: &&str| NodeId(u64::from_str_radix(word, 16).unwrap());
             done(node.pin_group(words[1], &Vec::from_iter(words[2..].iter().map(id))).await?)
         }
+        "replicas" => done(node.set_replicas(words[1], number(2)?).await?),
+        "hosts" => {
+            let ids = node.hosts(words[1]).await?.into_iter().map(|it| it.id.to_string());
+            Vec::from_iter(ids).join(" ")
+        }
+        "discard" => done(group().await?.discard_replica().await?),
+        "export" => done(group().await?.export(words[2]).await?),
+        "import" => done(node.import_group(words[1], words[2], words[3]).await?),
+        "backup-hosted" => node.backup_hosted(words[1]).await?.join(" "),
+        "remove" => done(node.remove_member(NodeId(u64::from_str_radix(words[1], 16)?)).await?),
+        "learner" => node.add_learner(words[1]).await?.to_string(),
+        "promote" => done(node.promote(NodeId(u64::from_str_radix(words[1], 16)?)).await?),
+        "failure" => {
+            let groups = node.status().await?.groups;
+            let failure =
+                groups.into_iter().find(|it| it.name == words[1]).and_then(|it| it.failure);
+            failure.map_or("none".to_owned(), |it| it.to_string())
+        }
         "applied" => {
             let groups = node.status().await?.groups;
             groups.iter().find(|it| it.name == words[1]).map_or(0, |it| it.applied.0).to_string()
@@ -192,6 +220,11 @@ async fn answer<const V: u32>(
         "begin-add" => {
             let group = group().await?;
             tokio::spawn(async move { group.propose(1).await });
+            done(())
+        }
+        "begin-default" => {
+            let node = node.clone();
+            tokio::spawn(async move { node.propose(0).await });
             done(())
         }
         "get" => group().await?.read().await?.sum.to_string(),
@@ -253,11 +286,17 @@ async fn median_write<const V: u32>(
 }
 
 async fn serve<const V: u32>(config: Config, address: &str) -> Result<(), StoreError> {
+    let switches = Switches(config.data_dir.clone());
     let node = Node::<InStore<Tally<V>>>::start(config).await?;
+    let exit = async || match switches.has("awaits-exited") {
+        true => node.exited().await,
+        false => node.stopped().await,
+    };
+
     let listener = tokio::net::TcpListener::bind(address).await?;
     loop {
         let (reader, mut writer) = tokio::select! {
-            exit = node.exited() => return Ok(exit?),
+            exit = exit() => return Ok(exit?),
             accepted = listener.accept() => accepted?.0.into_split(),
         };
         let node = node.clone();
@@ -267,6 +306,29 @@ async fn serve<const V: u32>(config: Config, address: &str) -> Result<(), StoreE
             writer.write_all((reply + "\n").as_bytes()).await
         });
     }
+}
+
+/// Restores those groups of `files` that are wanted, as the only member of a new cluster. Returns the names of the
+/// other groups, and the sum of each wanted one.
+#[tokio::main(flavor = "current_thread")]
+pub async fn restore(
+    dir: &Path,
+    files: &[PathBuf],
+    wanted: &[&str],
+) -> Result<(Vec<String>, Vec<u64>), StoreError> {
+    let url = crate::temporary::free_url();
+    let mut config = Config::new("tally", dir, &url, [&url]);
+    config.context.insert(Switches(dir.into()));
+    let missing =
+        Node::<InStore<Tally<1>>>::restore_partial(&config, files, |name| wanted.contains(&name))?;
+
+    let node = Node::<InStore<Tally<1>>>::start(config).await?;
+    let mut sums = Vec::new();
+    for name in wanted {
+        sums.push(crate::harness::settle(async || node.group(name).await?.read().await).await?.sum);
+    }
+    node.shutdown().await?;
+    Ok((missing, sums))
 }
 
 /// Becomes a member and never returns, if this process was started as one.
@@ -281,6 +343,9 @@ pub fn run_if_member() {
     config.context.insert(switches.clone());
     if switches.has("rare-syncs") {
         config.sync_interval = Duration::MAX;
+    }
+    if switches.has("one-open-store") {
+        config.open_stores_max = 1;
     }
     if switches.has("brief-log") {
         config.log_retention = Duration::from_secs(1);

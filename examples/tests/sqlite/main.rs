@@ -1,5 +1,6 @@
 //! Tests the SQLite example, in the simulator and as real processes.
 
+mod many_groups;
 #[expect(dead_code, reason = "the other tests use the rest")]
 #[path = "../node/service.rs"]
 mod service;

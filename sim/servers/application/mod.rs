@@ -5,29 +5,23 @@
 
 mod calls;
 mod journal;
+pub(super) mod process;
 
-use super::launch::peer_url;
-use super::machine_faults::POLL_US;
 use super::retry::Client;
-use super::select::{First, race};
 use super::world::{Program, Role, World};
 use super::{lost_disk, nemesis, own_connections, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use calls::{Caller, GROUPS, Known};
+use process::Orders;
 use quorate_dst::faults::{Act, Fault};
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::{ensure, rule};
-use quorate_engine::io::{BoxFuture, Io, TaskKind};
-use quorate_engine::{Config, Node};
-use std::collections::{BTreeMap, BTreeSet};
+use quorate_dst::rule;
+use quorate_engine::io::{BoxFuture, Io};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::mpsc;
-
-/// Small, because every segment is filled with zeros.
-const SEGMENT_BYTES: u64 = 64 << 10;
 
 pub fn plan(seed_plan: &Plan) -> Plan {
     let mut plan = super::plan::with_transient_faults(lost_disk::plan(seed_plan), seed_plan);
@@ -49,7 +43,7 @@ enum Order {
 #[derive(Default)]
 struct Application {
     known: Arc<Mutex<Known>>,
-    orders: Mutex<BTreeMap<usize, mpsc::UnboundedSender<Order>>>,
+    orders: Orders<Order>,
 }
 
 pub async fn run(world: &Arc<World>) -> Checked {
@@ -88,17 +82,12 @@ fn any_group(draw: u64) -> &'static str {
 }
 
 impl Application {
-    fn order(&self, host: usize, order: Order) {
-        // An order to a process that has ended is lost.
-        _ = lock(&self.orders).get(&host).map(|orders| orders.send(order));
-    }
-
     async fn give_orders(self: Arc<Self>, client: Client) {
         loop {
             // The longest pauses let groups quiesce, and short sessions expire.
             let pause_us = if client.draw(100) == 0 { 3 * SECOND } else { MS << client.draw(8) };
             client.world.sleep_us(pause_us).await;
-            self.order(client.any_host(), Order::Call(any_group(client.draw(3))));
+            self.orders.give(client.any_host(), Order::Call(any_group(client.draw(3))));
             if client.draw(25) == 0 {
                 self.operate(&client, client.any_host());
             }
@@ -113,7 +102,7 @@ impl Application {
                 let (application, client) = (self.clone(), client.clone());
                 tasks::spawn(async move {
                     for _ in 0..3 * calls {
-                        application.order(client.any_host(), Order::Call(any_group(draw)));
+                        application.orders.give(client.any_host(), Order::Call(any_group(draw)));
                         let gap_us = client.draw(client.world.round_trips_us(draw) / 4);
                         client.world.sleep_us(gap_us).await;
                     }
@@ -126,7 +115,7 @@ impl Application {
             Act::Transfer { to } => {
                 world.recorder.fired(Fault::Transfer);
                 let transfer = Order::Transfer { group: any_group(number), to };
-                world.hosts().for_each(|host| self.order(host, transfer));
+                world.hosts().for_each(|host| self.orders.give(host, transfer));
             }
             // With three groups, nearly every member leads one.
             Act::IsolateLeader => {
@@ -139,7 +128,7 @@ impl Application {
     /// Upgrades a member, or tries to activate the new version through it.
     fn operate(&self, client: &Client, host: usize) {
         if lock(&self.known).binaries[&host] == 2 {
-            return self.order(host, Order::Activate);
+            return self.orders.give(host, Order::Activate);
         }
         let stop = Act::Server { fault: Fault::Stop, member: host, for_us: 100 * MS };
         nemesis::carry_out(&client.world, stop, 0);
@@ -150,7 +139,7 @@ impl Application {
             let length = || lock(&self.known).groups.get(name).map_or(0, |group| group.length());
             let before = length();
             while length() == before {
-                self.order(client.any_host(), Order::Call(name));
+                self.orders.give(client.any_host(), Order::Call(name));
                 client.world.sleep_us(50 * MS).await;
             }
             client.world.liveness.step_done();
@@ -166,8 +155,8 @@ impl Application {
         }
         lock(&self.known).damaged = Some(host);
         while !lock(&self.known).is_refusing {
-            self.order(host, Order::Damage);
-            self.order(client.any_host(), Order::Call(GROUPS[0]));
+            self.orders.give(host, Order::Damage);
+            self.orders.give(client.any_host(), Order::Call(GROUPS[0]));
             world.sleep_us(100 * MS).await;
         }
         world.liveness.step_done();
@@ -177,7 +166,7 @@ impl Application {
             world.start(host, Role::Operated);
         }
         while lock(&self.known).is_refusing {
-            self.order(host, Order::Call(GROUPS[0]));
+            self.orders.give(host, Order::Call(GROUPS[0]));
             world.sleep_us(20 * MS).await;
         }
         Ok(())
@@ -185,59 +174,21 @@ impl Application {
 
     async fn serve<const VERSION: u32>(&self, client: Client, host: usize, io: Io) -> Checked {
         let world = client.world.clone();
-        let mut config =
-            Config::new("journal", "/data", peer_url(host), world.hosts().map(peer_url));
-        config.cache_bytes = 1 << 20;
+        let mut config = process::config("journal", &world, host);
         config.evict_after = Duration::from_millis(100 << (2 * client.draw(4)));
         if client.draw(3) == 0 {
             config.connections =
                 Some(own_connections::listen(&io, host, 64 << client.draw(10)).await);
         }
-        let started = Node::start_on(io.clone(), config, SEGMENT_BYTES).await;
-        // A power failure inside a write kills the process, but its task runs until it next waits.
-        if world.with(host, |machine| machine.process.is_none()) {
-            return Ok(());
-        }
-        ensure!(started.is_ok(), "boot", "the application on machine {host}: {started:?}");
-        let Ok(node) = started else { return Ok(()) };
-        world.recorder.name(node.id(), host);
-        world.with(host, |machine| {
-            machine.member = Some(node.id());
-            machine.member_role = Role::Operated;
-        });
+        let Some(node) = process::start(&world, host, &io, config).await? else { return Ok(()) };
 
         let caller = Caller::<VERSION> { node, host, client, known: self.known.clone() };
-        let spawn = |work: BoxFuture<Checked>| {
-            let recorder = world.recorder.clone();
-            io.tasks.spawn(
-                "call",
-                TaskKind::Shared,
-                Box::pin(async move { recorder.check(work.await) }),
-            );
-        };
         for name in GROUPS {
             let caller = caller.clone();
-            spawn(Box::pin(async move { caller.stream(name).await }));
+            process::spawn(&world, &io, Box::pin(async move { caller.stream(name).await }));
         }
-        let (sender, mut orders) = mpsc::unbounded_channel();
-        lock(&self.orders).insert(host, sender);
-        let obey_all = async {
-            while let Some(order) = orders.recv().await {
-                spawn(Box::pin(obey(caller.clone(), order)));
-            }
-        };
-        let stop = async {
-            while !world.with(host, |machine| machine.stopping) {
-                world.sleep_us(POLL_US).await;
-            }
-            caller.node.shutdown().await
-        };
-        if let First::A(First::A(exit) | First::B(exit)) =
-            race(race(stop, caller.node.exited()), obey_all).await
-        {
-            ensure!(exit.is_ok(), "unwanted-stop", "the application on machine {host}: {exit:?}");
-        }
-        Ok(())
+        let obey = |order| -> BoxFuture<Checked> { Box::pin(obey(caller.clone(), order)) };
+        process::serve(&world, host, &io, &caller.node, &self.orders, obey).await
     }
 }
 

@@ -14,7 +14,6 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("crates/engine/src", "extension", "core"),
     ("crates/engine/src", "extension", "effects"),
     ("crates/engine/src/managed", "machine", "services"),
-    ("crates/engine/src/managed", "services", "backup"),
     ("crates/engine/src/runtime", "frontend", "shared"),
     ("crates/dst/src/world", "application", "slot"),
 ];

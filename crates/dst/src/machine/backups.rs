@@ -99,6 +99,7 @@ impl World<User<'_>> {
         m: usize,
         disk: &MemDisk,
     ) -> Result<Option<Vec<(GroupId, LogIndex)>>, Violation> {
+        let machine_type = self.app.spec.machine_type;
         let (cluster, live) = (self.cluster, self.live(m));
         let (root, groups) = (live.root(), live.group_ids());
         let applier = &mut live.member.state.applier;
@@ -108,7 +109,7 @@ impl World<User<'_>> {
             let mut indexes = Vec::new();
             for &group in groups.iter().rev() {
                 let Some(pinned) = Pinned::of(applier, group)? else { return Ok(None) };
-                writer.add(pinned)?;
+                writer.add(pinned, machine_type)?;
                 indexes.extend(applier.meta(group).map(|meta| (group, meta.applied)));
             }
             writer.finish().map(|()| Some(indexes))

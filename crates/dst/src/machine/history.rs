@@ -41,6 +41,8 @@ pub struct Call {
     /// The log index at which the command changed the state. For a command that changed nothing,
     /// this is the index at which the state machine produced the reply that the client got.
     pub took_effect: Option<LogIndex>,
+    /// The reply where the command has changed the state, and whether a later copy of it has had another.
+    pub first_reply: Option<(Value, bool)>,
     /// The newest command in the group that had been acknowledged when this call began, as (log
     /// index, call number). A read must reflect at least that command.
     pub floor: Option<(LogIndex, usize)>,

@@ -6,6 +6,7 @@
 mod backups;
 pub mod binaries;
 mod clocks;
+mod failures;
 mod foreign_stores;
 pub mod history;
 mod instance;
@@ -38,6 +39,7 @@ use quorate_engine::apply::AppliedBatch;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::action::{Action, RequestResult, Token};
 use quorate_engine::core::effect::Effect;
+use quorate_engine::core::events::Event;
 use quorate_engine::io::MemDisk;
 use quorate_engine::managed::{Command, Managed, Operation, Settings};
 use quorate_engine::types::{Entry, GroupId, LogIndex};
@@ -46,7 +48,7 @@ use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::Store;
 use reference::Reference;
 use spec::Spec;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -98,6 +100,8 @@ pub struct User<'a> {
     sessions: BTreeMap<(usize, GroupId), SessionId>,
     awaits_many_sessions: bool,
     operator: Operator,
+    /// The replicas whose next batch fails, by member and group.
+    failing: BTreeSet<(usize, GroupId)>,
     clocks: clocks::Clocks,
     /// The first member's disk before the first command.
     early_disk: Option<MemDisk>,
@@ -122,6 +126,7 @@ pub fn run(spec: &Spec, plan: Plan, job: &Job) -> Outcome {
         sessions: BTreeMap::new(),
         awaits_many_sessions: many_sessions::is_drawn(&plan),
         operator: Operator::new(&plan, spec.previous.is_some()),
+        failing: BTreeSet::new(),
         clocks: clocks::Clocks::new(&plan),
         early_disk: None,
         acknowledged: BTreeMap::new(),
@@ -185,6 +190,7 @@ impl User<'_> {
             end: None,
             committed: None,
             took_effect: None,
+            first_reply: None,
             floor,
         });
         self.attempt(group, Some(number))
@@ -227,6 +233,8 @@ impl Application for User<'_> {
     type Answer = Response;
     /// The operator's next step.
     type Event = ();
+
+    const MAY_FAIL: bool = true;
 
     fn next_call(
         world: &mut World<Self>,
@@ -307,18 +315,25 @@ impl Application for User<'_> {
         }
     }
 
+    fn before_apply(&mut self, m: usize, group: GroupId, machine: &mut Managed) {
+        self.inject_failure(m, group, machine);
+    }
+
     fn on_effect(
-        _: &mut World<Self>,
+        world: &mut World<Self>,
         m: usize,
         effect: Effect<Managed>,
     ) -> Result<Option<Effect<Managed>>, Violation> {
-        if let Effect::Extension(groups) = effect {
-            return crate::broken!(
+        match &effect {
+            Effect::Extension(groups) => crate::broken!(
                 "state-equality",
                 format!("member {m} differs by its state hash: {groups:?}")
-            );
+            ),
+            Effect::Report(Event::Repair(event)) => {
+                world.on_failure_event(m, event).map(|()| Some(effect))
+            }
+            _ => Ok(Some(effect)),
         }
-        Ok(Some(effect))
     }
 
     fn failure(error: Error) -> Response {
@@ -510,6 +525,10 @@ impl Application for User<'_> {
     }
 
     fn at(world: &mut World<Self>, stage: Stage) -> Checked {
+        if matches!(stage, Stage::Healed) {
+            world.app.failing.clear();
+        }
+
         match stage {
             Stage::BeforeStart => {
                 (1..=world.plan.groups).try_for_each(|it| world.app.add_group(GroupId(it)))

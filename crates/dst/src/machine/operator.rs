@@ -160,6 +160,9 @@ impl World<User<'_>> {
             self.disturb_clocks(any, what, draw);
         }
         let is_calm = self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us;
+        if !is_calm && (draw >> 40).is_multiple_of(3) {
+            self.arm_failure(any, draw >> 48);
+        }
         if self.app.spec.previous.is_none() || is_calm {
             return Ok(());
         }

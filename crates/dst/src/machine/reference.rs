@@ -178,6 +178,10 @@ impl<'a> Reference<'a> {
         Ok((before, state))
     }
 
+    pub fn last_reply(&self) -> &Value {
+        &self.last().reply
+    }
+
     fn last(&self) -> &Step {
         self.steps.last().expect("a command has been committed")
     }
@@ -241,7 +245,11 @@ impl<'a> Reference<'a> {
         let mut twin = self.twin.take().expect("the twin is open");
         let Step { at, token, ends_entry, command, state, .. } = self.last();
         let name = "a replica that was reopened from its saved state";
+        let version = twin.machine.view().version();
         let reply = twin.apply(command, *at)?;
+        if twin.machine.view().version() > version {
+            self.check_migration(&self.observe(&twin))?;
+        }
         self.check_reply(name, (at.index, *token), &reply)?;
         self.check_state(name, at.index, &twin.machine.view())?;
         if !ends_entry {

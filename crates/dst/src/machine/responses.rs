@@ -3,26 +3,42 @@
 
 use super::User;
 use super::binaries::PreviousView;
-use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::difference::contrast;
 use crate::kit::invariants::{Checked, Violation};
 use crate::kit::linearizability::SearchResult;
-use crate::machine::history::Request;
+use crate::machine::history::{Call, Request};
 use crate::value::Value;
 use crate::world::client::CallId;
 use crate::world::{Slot, World, decode_entry};
+use crate::{Retry, ensure};
 use quorate_engine::core::action::{AnswerOf, RequestResult};
 use quorate_engine::extension::ApplyHooks;
 use quorate_engine::managed::{AnyView, Command, Managed, Reply, Services};
 use quorate_engine::types::{Entry, LogIndex, Payload};
 use quorate_engine::{ApplyContext, Error, GroupId, Indexed, RequestError};
 
+const DEDUPLICATE: &str = "Put the client's ID and sequence number in the command, remember each client's \
+    latest number and reply in the state, and return that reply to a duplicate. Or use sessions, and \
+    `Retry::InSession`.";
+
 /// Returns whether a command that failed with `error` may be in the log.
 fn is_outcome_unknown(error: &RequestError) -> bool {
     use RequestError::{ReplyLost, SequenceUsed, SessionExpired};
     // A session refuses a command once it is in the log.
     error.is_outcome_unknown() || matches!(error, ReplyLost | SequenceUsed { .. } | SessionExpired)
+}
+
+/// Explains a history that is not linearizable by a retry which has changed nothing, but has replied anew.
+fn answered_twice(call: &Call) -> Violation {
+    let detail = format!(
+        "group {}: a retry was applied twice. Client {} sent the command {} again because it got no \
+         reply, and the second copy got another reply than the one that took effect\n  {DEDUPLICATE}",
+        call.group,
+        call.client,
+        call.describe()
+    );
+    Violation { rule: "retry-applied-twice", detail }
 }
 
 impl World<User<'_>> {
@@ -69,15 +85,19 @@ impl World<User<'_>> {
             attempt.refusal
         );
         self.report.count("duplicates", call.committed.replace((time, index)).is_some().into());
+
+        let reply = reference.last_reply();
+        match &mut call.first_reply {
+            Some((first, differs)) => *differs |= first != reply,
+            none => *none = (before != after).then(|| (reply.clone(), false)),
+        }
         if before != after
             && let Some(first) = call.took_effect.replace(index)
         {
             let detail = format!(
                 "group {group}: a retry was applied twice. Client {} sent the command {} again \
                  because it got no reply. It took effect at index {first}, and changed the state \
-                 again at index {index}{}\n  Put the client's ID and sequence number in the \
-                 command, remember each client's latest number and reply in the state, and return \
-                 that reply to a duplicate. Or use sessions, and `Retry::InSession`.",
+                 again at index {index}{}\n  {DEDUPLICATE}",
                 call.client,
                 call.describe(),
                 contrast(("before the duplicate", &before), ("after the duplicate", &after))
@@ -158,8 +178,8 @@ impl World<User<'_>> {
         let Slot { damaged, armed_disk_fault, .. } = self.slots[m];
         let live = self.live(m);
         if armed_disk_fault == Some(Fault::IoError)
-            || damaged.is_some()
-                && (live.applier().is_quarantined(group) || live.verify_store().is_err())
+            || live.applier().is_quarantined(group)
+            || damaged.is_some() && live.verify_store().is_err()
         {
             return Err(Error::Damaged);
         }
@@ -182,6 +202,13 @@ impl World<User<'_>> {
                 SearchResult::Order => {}
                 SearchResult::Undecided => self.report.count("undecided", 1),
                 SearchResult::None { longest, stuck } => {
+                    let is_repeated = |call: &&&Call| matches!(call.first_reply, Some((_, true)));
+                    if self.app.spec.requests.retry == Retry::UntilAnswered
+                        && let Some(call) = calls.iter().find(is_repeated)
+                    {
+                        return Err(answered_twice(call));
+                    }
+
                     let detail = format!(
                         "group {group}: no order of the calls explains their responses in the model. \
                      {longest} calls fit, and then none of these can be next:{stuck}"

@@ -5,6 +5,7 @@ use super::{Demand, LastingFaults, NEVER_US, Timing};
 use crate::faults::Fault;
 use quorate_engine::types::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The election timeouts that a cluster gets to work around a fault that is not a plain failure.
 const MASKING_ELECTIONS: u64 = 5;
@@ -65,6 +66,8 @@ pub struct Judge {
     pub(super) late_arrivals: BTreeMap<GroupId, u64>,
     /// The absences, by their beginning, during which a group has been moved for balance.
     pub(super) detours: BTreeSet<(GroupId, u64)>,
+    /// The times in which a replica has failed, by group and member.
+    failures: Vec<(GroupId, usize, Range<u64>)>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
     pub is_masking_judged: bool,
 }
@@ -82,6 +85,7 @@ impl Judge {
             tiebreakers: BTreeSet::new(),
             late_arrivals: BTreeMap::new(),
             detours: BTreeSet::new(),
+            failures: Vec::new(),
             is_masking_judged: true,
         }
     }
@@ -139,6 +143,26 @@ impl Judge {
     pub fn on_single_event(&mut self, now_us: u64) {
         self.single_events += 1;
         self.last_event_us = now_us;
+    }
+
+    /// Records that the state machine of one replica has failed. Its group may change its leader for that.
+    pub fn on_replica_failed(&mut self, now_us: u64, group: GroupId, member: usize) {
+        self.on_single_event(now_us);
+        self.failures.push((group, member, now_us..u64::MAX));
+    }
+
+    /// The replica has one request timeout to catch up.
+    pub fn on_failure_ended(&mut self, now_us: u64, group: GroupId, member: usize) {
+        let own = self.failures.iter_mut().filter(|it| (it.0, it.1) == (group, member));
+        for (_, _, time) in own {
+            time.end = time.end.min(now_us + self.timing.request_timeout_us);
+        }
+    }
+
+    /// Returns whether a replica of the group had failed between the two times.
+    pub(super) fn had_failed(&self, group: GroupId, from_us: u64, until_us: u64) -> bool {
+        let mut times = self.failures.iter().filter(|it| it.0 == group).map(|it| &it.2);
+        times.any(|time| time.start <= until_us && from_us < time.end)
     }
 
     /// Records the priority for leadership with which `member` has started.

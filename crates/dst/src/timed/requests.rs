@@ -66,6 +66,10 @@ impl Request {
 
 impl Judge {
     pub fn check_request(&self, request: &Request) -> Checked {
+        if self.had_failed(request.group, request.began_us, request.ended_us) {
+            return Ok(());
+        }
+
         self.check_failure(request)?;
         self.check_timeout(request)?;
         self.check_wait(request)

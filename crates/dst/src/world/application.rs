@@ -103,6 +103,8 @@ pub trait Application: Sized {
     /// Whether a timed run fails if the engine does not mask a slow member. An application can do
     /// nothing about that.
     const IS_MASKING_JUDGED: bool = false;
+    /// Whether the state machine of a named group can fail or hang, and so be quarantined without damage.
+    const MAY_FAIL: bool = false;
 
     // Clients.
 

@@ -17,6 +17,7 @@ use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::repair::RepairEvent;
 use quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{EntryKind, Error, GroupId, Message, MessageBody, NodeId, Term};
@@ -96,8 +97,15 @@ impl<M: StateMachine> Live<M> {
         let (config, members) = (core.config(), &core.root().members);
         if effects.iter().any(|it| matches!(it, Effect::Stop(StopReason::Asked))) {
             let is_up = |id: &NodeId| *id == config.node || proposals.connected.contains(id);
+            let has_failed = |group| {
+                effects.iter().any(|effect| {
+                    let Effect::Report(Event::Repair(event)) = effect else { return false };
+                    matches!(event, RepairEvent::ReplicaFailed(failed, _) if *failed == group)
+                })
+            };
             let can_commit = |group| {
                 members.contains_key(&config.node)
+                    && !has_failed(group)
                     && core.status(group).is_some_and(|it| it.conf.members().iter().all(is_up))
             };
             proposals.check_stop(m, core.now_ms(), can_commit)?;
@@ -216,6 +224,9 @@ impl<M: StateMachine> Live<M> {
                 }
                 Effect::Report(Event::LeaderChanged { group, term, leader, .. }) => {
                     transfers.on_leader(&iteration, group, term, leader);
+                }
+                Effect::Report(Event::VerdictsChanged(ref verdicts)) => {
+                    self.monitors.once_impaired.extend(&verdicts.impaired_peers);
                 }
                 Effect::Report(Event::LeaderTransferBegun { group, to, reason }) => {
                     transfers.check_begun(&iteration, group, to, reason)?;

@@ -103,6 +103,12 @@ impl<A: Application> World<A> {
             terms.retain(|group, _| due_us.get(group).is_none_or(|due_us| *due_us > self.now_us));
             terms.retain(|group, _| !fragile.contains(group));
         }
+        // A member that was impaired gets its share of the keyspaces back at some later review.
+        for (group, term) in &mut terms {
+            if now.get(group) == Some(&Term(term.0 + 1)) && self.is_led_by_recovered(*group) {
+                *term = now[group];
+            }
+        }
         // Leaders may change when a member that has just joined receives its share of the
         // keyspaces.
         let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
@@ -113,6 +119,15 @@ impl<A: Application> World<A> {
             "the terms changed from {terms:?} to {now:?} without any fault"
         );
         Ok(())
+    }
+
+    fn is_led_by_recovered(&self, group: GroupId) -> bool {
+        let Some(leader) = self.leader_of(group).filter(|_| group != GroupId::ROOT) else {
+            return false;
+        };
+
+        let mut processes = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        processes.any(|live| live.monitors.once_impaired.contains(&self.slots[leader].node))
     }
 
     /// Returns the members on which the group is not quiescent.

@@ -82,7 +82,10 @@ impl<A: Application> World<A> {
                 let p = self.slots[m].process;
                 self.after(UPKEEP_US, Event::Work { m, p, work });
                 A::upkeep(self, m)?;
-                self.evict(m)?
+                match self.set_aside_hung(m)? {
+                    Ok(_) => self.evict(m)?,
+                    failed => failed,
+                }
             }
         };
         match done {
@@ -210,13 +213,35 @@ impl<A: Application> World<A> {
         Ok(Ok(true))
     }
 
+    fn may_quarantine(&self, m: usize) -> bool {
+        self.slots[m].damaged.is_some() || A::MAY_FAIL && self.plan.on(Fault::Buggify)
+    }
+
+    /// Lets the member go on without the jobs that seem to hang.
+    fn set_aside_hung(&mut self, m: usize) -> Done {
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let live = self.live(m);
+        let is_locked = live.busy[1] || !live.publishing.is_empty();
+        if !A::MAY_FAIL || live.applying.is_empty() || is_locked {
+            return Ok(Ok(false));
+        }
+
+        live.keep_views();
+        let effects = live.member.state.set_aside_hung(now_ms);
+        live.drop_views();
+        match effects {
+            Ok(effects) => self.hand_over(m, effects, (LogIndex::ZERO, false), None),
+            Err(error) => Ok(Err(error)),
+        }
+    }
+
     /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
     fn evict(&mut self, m: usize) -> Done {
         let now_ms = self.slots[m].now_ms(self.now_us);
         if self.slots[m].live.as_ref().is_none_or(|it| !it.applier().is_eviction_due(now_ms)) {
             return Ok(Ok(false));
         }
-        if self.slots[m].damaged.is_some() {
+        if self.may_quarantine(m) {
             self.slots[m].live.iter_mut().for_each(Live::keep_views);
         }
         let evicted = self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose();
@@ -243,7 +268,7 @@ impl<A: Application> World<A> {
             return Ok(Err(error));
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
-        let is_damaged = self.slots[m].damaged.is_some();
+        let may_quarantine = self.may_quarantine(m);
         self.live(m).member.state.update_pacing(now_ms);
         let step = self.live(m).member.state.next(now_ms);
         let compacted = match step {
@@ -270,7 +295,7 @@ impl<A: Application> World<A> {
                 self.app.before_apply(m, group, machine);
             }
         }
-        if is_damaged {
+        if may_quarantine {
             live.keep_views();
         }
         let begun = live.member.state.begin_step(now_ms);
@@ -318,10 +343,9 @@ impl<A: Application> World<A> {
 
     /// Runs the job at position `at`. `effects` are those that precede its own.
     fn end_apply(&mut self, m: usize, at: usize, mut effects: Vec<Effect<A::Machine>>) -> Done {
-        let (now_ms, is_damaged) =
-            (self.slots[m].now_ms(self.now_us), self.slots[m].damaged.is_some());
+        let (now_ms, may_quarantine) = (self.slots[m].now_ms(self.now_us), self.may_quarantine(m));
         let live = self.live(m);
-        if is_damaged {
+        if may_quarantine {
             live.keep_views();
         }
         let Applying { mut job, took_steps, .. } = live.applying.remove(at);
@@ -330,6 +354,14 @@ impl<A: Application> World<A> {
         job.run();
         let dirtied = live.applier().store().sizes().dirty_bytes.saturating_sub(dirty_before);
         let is_compaction = job.is_compaction();
+        match live.member.state.take_in(&mut job, now_ms, &mut effects) {
+            Ok(true) => {}
+            Ok(false) => {
+                live.drop_views();
+                return self.perform(m, effects).map(|()| Ok(false));
+            }
+            Err(error) => return Ok(Err(error)),
+        }
         let ended = live.member.state.end_step(job, now_ms);
 
         // A quarantine drops what the step has dirtied.

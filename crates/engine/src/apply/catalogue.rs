@@ -113,9 +113,11 @@ impl<M: StateMachine> Applier<M> {
 
             self.quarantines.has_unsaved_groups = true;
             let meta = GroupMeta::born(listed, node);
-            let machine =
-                created.remove(&group).unwrap_or_else(|| self.open_stored(group, &meta))?;
-            self.add_group(group, machine, meta);
+            let opened = created.remove(&group).unwrap_or_else(|| self.open_stored(group, &meta));
+            match self.failure_in(group, &opened) {
+                Some(failure) => self.fail_to_load(group, &meta, failure)?,
+                None => self.add_group(group, opened?, meta),
+            }
             self.unsaved_entries += 1;
         }
 

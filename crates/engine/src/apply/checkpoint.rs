@@ -307,6 +307,7 @@ impl<M: StateMachine> Applier<M> {
         let groups = std::mem::take(&mut self.scope.changed);
         let mut metas = BTreeMap::new();
         for &group in &groups {
+            metas.extend(self.first_meta_of_quarantined(group).map(|meta| (group, meta.encode())));
             let Some(state) = self.groups.get_mut(&group) else { continue };
             state.is_changed = false;
             metas.insert(group, state.meta.encode());
@@ -314,12 +315,11 @@ impl<M: StateMachine> Applier<M> {
                 self.syncs.groups.insert(group);
             }
         }
-        let part = BTreeSet::from_iter(
-            groups
-                .iter()
-                .copied()
-                .filter(|group| !self.is_evicted(*group) && !self.is_quarantined(*group)),
-        );
+        let keeps_last_checkpoint = |group: &GroupId| {
+            self.is_evicted(*group) || self.is_quarantined(*group) && !metas.contains_key(group)
+        };
+        let part =
+            BTreeSet::from_iter(groups.iter().copied().filter(|it| !keeps_last_checkpoint(it)));
 
         let mut dirty = std::mem::take(&mut self.dirtied);
         dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
@@ -333,11 +333,14 @@ impl<M: StateMachine> Applier<M> {
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
+        self.unflushed.clear();
         self.eviction.rounds = 0;
         self.quarantines.has_unsaved_groups = false;
 
         debug_assert!(
-            self.quarantines.groups().all(|group| !part.contains(group)),
+            self.quarantines
+                .groups()
+                .all(|it| !part.contains(it) || self.store.metas_of(*it).0.is_none()),
             "a quarantined group loses its last checkpoint"
         );
         probe("recovery/checkpoint-begun");

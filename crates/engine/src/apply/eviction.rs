@@ -170,10 +170,13 @@ impl<M: StateMachine> Applier<M> {
         let result = result.expect("the load has run");
         self.lent.retain(|other| *other != group);
         if source == Source::Snapshot {
-            self.opened_snapshots.insert(group, (meta.applied, result?));
+            self.opened_snapshots.insert(group, (meta.applied, result));
             return Ok(());
         }
         assert!(self.eviction.evicted.remove(&group), "a group is loaded twice");
+        if let Some(failure) = self.failure_in(group, &result) {
+            return self.fail_to_load(group, &meta, failure);
+        }
         if let Some(machine) = self.guard(group, meta.applied, result)? {
             self.add_group(group, machine, meta);
         }

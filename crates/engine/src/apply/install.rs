@@ -7,7 +7,7 @@ use super::{AppliedBatch, Applier, GroupState, known_trees};
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
-use crate::extension::opener::Source;
+use crate::extension::opener::{Source, TransferError};
 use crate::types::{GroupId, StorageError};
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
@@ -26,7 +26,8 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         ready: &mut InstallReady,
     ) -> Result<Option<Load<M>>, StorageError> {
-        let is_newer = self.meta(ready.group).is_some_and(|meta| meta.applied < ready.meta.index);
+        let is_newer = self.meta(ready.group).is_some_and(|meta| meta.applied < ready.meta.index)
+            || self.quarantines.published(ready.group).is_some_and(|at| at <= ready.meta.index);
         if !is_newer || !self.opener.may_block() || self.opened_snapshots.contains_key(&ready.group)
         {
             return Ok(None);
@@ -61,6 +62,8 @@ impl<M: StateMachine> Applier<M> {
     /// Installs a fetched Raft snapshot, unless the group's current state is newer than the
     /// snapshot. Also requests a checkpoint. Only once that checkpoint is durable may the Raft log
     /// discard its entries and restart at the snapshot's index.
+    ///
+    /// If the application cannot open the snapshot, the error ends only the transfer, and nothing changes.
     pub fn install(
         &mut self,
         ready: InstallReady,
@@ -80,7 +83,8 @@ impl<M: StateMachine> Applier<M> {
         {
             probe("raft/snapshot-refused-by-applier");
             match opened {
-                Some(machine) => self.opener.retire(group, machine),
+                Some(Ok(machine)) => self.opener.retire(group, machine),
+                Some(Err(error)) => _ = TransferError::cause(error)?,
                 None => self.opener.discard(group, meta.index)?,
             }
             return Ok(None);
@@ -92,30 +96,24 @@ impl<M: StateMachine> Applier<M> {
         );
 
         probe("raft/snapshot-installation-begun");
-        self.sync_if_awaited(group)?;
-        if self.is_quarantined(group) {
-            probe("repair/snapshot-ends-quarantine");
-        }
-
         for kind in trees.keys() {
             known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
+        }
+        self.sync_if_awaited(group)?;
+
+        let known = meta_after(&meta);
+        let machine = opened.unwrap_or_else(|| {
+            self.open_from(group, &known, Source::Snapshot, self.take_machine_trees(&mut trees)?)
+        })?;
+
+        if self.is_quarantined(group) {
+            probe("repair/snapshot-ends-quarantine");
         }
         if group == GroupId::ROOT {
             let version = self.root.version;
             self.replace_root(&mut trees)?;
             self.follow_version(version);
         }
-
-        let known = meta_after(&meta);
-        let machine = match opened {
-            Some(machine) => machine,
-            None => self.open_from(
-                group,
-                &known,
-                Source::Snapshot,
-                self.take_machine_trees(&mut trees)?,
-            )?,
-        };
 
         // The snapshot's data may be in the format of a cluster version that this member has not
         // applied yet. Raise the store's format to cover that data.

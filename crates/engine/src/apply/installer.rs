@@ -71,12 +71,14 @@ impl Debug for Loading {
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
-    receiver: Box<dyn Receiver>,
+    receiver: Arc<dyn Receiver>,
     /// The kinds of all of the state machine's trees. `local_trees` lists those that are local to
     /// each replica, and so must not appear in a Raft snapshot.
     trees: &'static [TreeKind],
     local_trees: &'static [TreeKind],
     loading: BTreeMap<GroupId, Loading>,
+    /// The number of other installers that share the store with this one (`split_off`).
+    others: usize,
 }
 
 impl Installer {
@@ -93,9 +95,10 @@ impl Installer {
         Installer {
             store,
             trees: opener.trees(),
-            receiver: Box::new(opener),
+            receiver: Arc::new(opener),
             local_trees: M::Extension::LOCAL_TREES,
             loading: BTreeMap::new(),
+            others: 0,
         }
     }
 
@@ -124,10 +127,44 @@ impl Installer {
         self.receiver.clean_up()
     }
 
+    /// Returns whether `step` has work for the application, and none for the store before that.
+    pub(crate) fn only_calls_sink(&mut self, step: &InstallStep) -> bool {
+        let has_sink = self.loading.get_mut(&step.group()).is_some_and(|it| it.sink().is_some());
+        match step {
+            InstallStep::Chunk(chunk) => {
+                has_sink && chunk.items.iter().all(|it| it.kind == RECORDS)
+            }
+            InstallStep::Finish { .. } => has_sink,
+            InstallStep::Begin { .. } | InstallStep::Abort { .. } => false,
+        }
+    }
+
+    /// Moves the group's snapshot to an installer of its own, until `merge`.
+    pub(crate) fn split_off(&mut self, group: GroupId) -> Installer {
+        self.others += 1;
+        Installer {
+            store: self.store.clone(),
+            receiver: self.receiver.clone(),
+            loading: self.loading.remove_entry(&group).into_iter().collect(),
+            others: 1,
+            ..*self
+        }
+    }
+
+    pub(crate) fn merge(&mut self, part: Installer) {
+        self.others -= 1;
+        self.loading.extend(part.loading);
+    }
+
+    /// Does the application's part of `InstallStep::Finish`.
+    pub(crate) fn finish_records(&mut self, group: GroupId) -> Result<(), StorageError> {
+        self.loading.get_mut(&group).map_or(Ok(()), Loading::finish_records)
+    }
+
     /// Runs one step of loading a snapshot.
     pub fn step(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
         let outcome = self.run(step);
-        if self.loading.is_empty() {
+        if self.loading.is_empty() && self.others == 0 {
             self.store.end_load();
         }
         outcome

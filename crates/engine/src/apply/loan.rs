@@ -257,6 +257,7 @@ impl<M: StateMachine> Applier<M> {
         };
 
         self.unfinished.remove(&group);
+        self.note_unflushed(group);
         if loan.starts_compaction || is_converting {
             self.compacting.insert(group);
         }

@@ -3,10 +3,10 @@
 //!
 //! The same entries produce the same state and results on every node. An entry at or below the
 //! applied index is skipped, since entries are replayed after a crash. A gap in the entries'
-//! indexes is a bug, and panics. A damaged page quarantines its group (`quarantine`). Any other
-//! `StorageError` stops the member, and no request of that batch is answered. An entry that cannot
-//! be decoded is such an error too. It must not be skipped, because a member on another release may
-//! be able to apply it.
+//! indexes is a bug, and panics. A damaged page quarantines its group (`quarantine`), and so does a
+//! failure of an application's named group (`failures`). Any other `StorageError` stops the member, and
+//! no request of that batch is answered. An entry that cannot be decoded is an error too. It must not be
+//! skipped, because a member on another release may be able to apply it.
 //!
 //! The applier knows nothing of leaders, clocks or waiting clients. It returns an entry's result
 //! only if this process proposed the entry (`RequestId::origin`), because no local client waits for
@@ -19,12 +19,15 @@ pub(crate) mod compaction;
 pub mod defragment;
 mod entries;
 pub(crate) mod eviction;
+mod failures;
+mod flushes;
 mod install;
 pub(crate) mod installer;
 pub(crate) mod known_trees;
 mod large;
 pub(crate) mod loan;
 pub mod meta;
+pub(crate) mod pins;
 pub mod policy;
 mod promotions;
 mod quarantine;
@@ -61,7 +64,6 @@ use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
 use quorate_storage::types::group_map::GroupMap;
 use reports::Causes;
-use snapshot_steps::Pin;
 use space::Space;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -191,6 +193,8 @@ pub struct Applier<M: StateMachine> {
     groups: GroupMap<Box<GroupState<M>>>,
     /// The groups that are lent, and so are missing from `groups`.
     lent: Vec<GroupId>,
+    /// The groups to flush before the next checkpoint (`flushes`).
+    unflushed: BTreeSet<GroupId>,
     syncs: syncs::Syncs,
     eviction: Eviction,
     quarantines: Quarantines<M>,
@@ -224,7 +228,7 @@ pub struct Applier<M: StateMachine> {
     free_checked_at_bytes: u64,
     applied_bytes: u64,
     /// The index and the machine of each snapshot that has been opened, but not installed yet.
-    opened_snapshots: BTreeMap<GroupId, (LogIndex, M)>,
+    opened_snapshots: BTreeMap<GroupId, (LogIndex, Result<M, StorageError>)>,
     /// Installed Raft snapshots that are not yet checkpointed.
     pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
@@ -310,11 +314,17 @@ impl<M: StateMachine> Applier<M> {
             root_checkpointed: LogIndex::ZERO,
             next_pin: origin | 1,
             checkpoints: 0,
+            unflushed: BTreeSet::new(),
         };
 
         for (group, bytes) in applier.store.group_metas() {
             let meta = GroupMeta::decode(&bytes, &applier.path)?;
             let opened = applier.open_stored(group, &meta);
+            if let Some(failure) = applier.failure_in(group, &opened) {
+                applier.fail_unopened(group, &meta, failure)?;
+                continue;
+            }
+
             let Some(machine) = applier.unless_unrepairable(group, opened)? else {
                 applier.quarantine_unopened(group, &meta)?;
                 continue;
@@ -500,31 +510,6 @@ impl<M: StateMachine> Applier<M> {
         let built =
             BatchBuilder { root_changed: group == GroupId::ROOT, ..BatchBuilder::new(changes) };
         Ok(self.batch(group, built, LogIndex::ZERO))
-    }
-
-    /// Pins the group's current state as a Raft snapshot for another member to fetch. Returns
-    /// `None` while the group is partway through a command that is applied in steps, or has state
-    /// beyond its applied index. Raft then asks for a snapshot again later.
-    pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
-        self.load(group)?;
-        let state = self.change(group).filter(|state| state.unfinished.is_none());
-        let Some(state) = state.filter(|state| !state.is_ahead()) else { return Ok(None) };
-
-        let trees = M::Extension::snapshot_trees(&mut state.machine);
-        let meta = state.meta.clone();
-        let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };
-        if group == GroupId::ROOT {
-            trees.push((TreeKind(ROOT_TREE), self.root_tree.view()));
-        }
-        trees.sort_by_key(|(kind, _)| kind.0);
-
-        let meta = SnapshotMeta { index: meta.applied, term: meta.term, conf: meta.conf };
-        // The IDs of pinned snapshots start at a random number in each process. So if this member
-        // restarts while a follower is fetching, the follower's old ID does not match a new
-        // snapshot.
-        let id = self.next_pin;
-        self.next_pin = self.next_pin.wrapping_add(2);
-        Ok(Some(Pin { group, id, meta, trees }))
     }
 }
 

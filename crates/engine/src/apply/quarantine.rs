@@ -1,4 +1,5 @@
-//! Sets a group aside when applying meets a damaged page, so that the other groups can continue.
+//! Sets a group aside when applying meets a damaged page or fails (`failures`), so that the other groups
+//! can continue.
 //!
 //! A command that fails halfway leaves its state machine unusable, so the machine is dropped.
 //! Readers keep the last published view, and checkpoints skip the group, which keeps its last
@@ -18,6 +19,7 @@ use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
 use crate::extension::opener::Source;
+use crate::types::failure::{FailureKind, ReplicaFailure};
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
@@ -36,6 +38,8 @@ pub enum QuarantineChange {
         /// If not, the group needs a Raft snapshot.
         can_reopen: bool,
     },
+    /// The group's state machine has failed, or has failed again.
+    Failed(GroupId, ReplicaFailure),
     /// The group had installed this Raft snapshot, but was quarantined before a checkpoint could
     /// save it. The snapshot is therefore lost.
     SnapshotLost(GroupId, SnapshotMeta),
@@ -66,6 +70,8 @@ struct Quarantined<M: StateMachine> {
     /// opened at startup. Like the empty state of a new replica, it is never served to clients.
     placeholder: Option<Box<GroupState<M>>>,
     can_reopen: bool,
+    /// `None` if a damaged page is the only cause.
+    failure: Option<FailureKind>,
     /// The group may be reopened once `Applier::checkpoints` has reached this value. By then, any
     /// checkpoint that was running when the quarantine began has finished.
     reopen_after: u64,
@@ -105,6 +111,21 @@ impl<M: StateMachine> Quarantines<M> {
         self.groups.get(&group).map(|quarantined| quarantined.published)
     }
 
+    pub fn report(&mut self, change: QuarantineChange) {
+        self.changes.push(change);
+    }
+
+    pub fn set_failure(&mut self, group: GroupId, kind: FailureKind) {
+        let quarantined = self.groups.get_mut(&group).expect("the group is quarantined");
+        quarantined.failure = Some(kind);
+        quarantined.replay = None;
+    }
+
+    pub fn may_resume_after_hang(&self, group: GroupId) -> bool {
+        let quarantined = self.groups.get(&group);
+        quarantined.is_some_and(|it| it.failure == Some(FailureKind::Hang) && it.can_reopen)
+    }
+
     /// Ends the group's quarantine. Returns the replies that the group was holding back until its
     /// background compaction finishes.
     pub fn end(&mut self, group: GroupId) -> Option<Vec<AppliedEntry<M>>> {
@@ -115,7 +136,7 @@ impl<M: StateMachine> Quarantines<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Returns whether the group's state machine was dropped because of a damaged page.
+    /// Returns whether the group's state machine was dropped because of a damaged page or a failure.
     pub fn is_quarantined(&self, group: GroupId) -> bool {
         self.quarantines.groups.contains_key(&group)
     }
@@ -156,7 +177,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Checks `result`, the result of an operation on the group's state machine. If the operation
-    /// met a damaged page, quarantines the group and returns `None`. `published` is the group's
+    /// met a damaged page or failed, quarantines the group and returns `None`. `published` is the group's
     /// applied index before the operation.
     pub(super) fn guard<T>(
         &mut self,
@@ -164,10 +185,16 @@ impl<M: StateMachine> Applier<M> {
         published: LogIndex,
         result: Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
+        if let Some(failure) = self.failure_in(group, &result) {
+            self.fail(group, published, failure);
+            return Ok(None);
+        }
+
         let result = self.unless_damaged(result)?;
         if result.is_none() {
             probe("repair/quarantine-begun");
             self.quarantine(group, published, None);
+            self.report_damage(group);
         }
         Ok(result)
     }
@@ -183,18 +210,26 @@ impl<M: StateMachine> Applier<M> {
         let machine = self.open_from(group, &GroupMeta::default(), Source::Store, trees)?;
         let placeholder = GroupState::new(group, machine, GroupMeta::default());
         self.quarantine(group, meta.applied, Some(placeholder));
+        self.report_damage(group);
         Ok(())
     }
 
-    fn quarantine(
+    fn report_damage(&mut self, group: GroupId) {
+        let can_reopen = self.quarantines.groups[&group].can_reopen;
+        self.quarantines.report(QuarantineChange::Began { group, can_reopen });
+    }
+
+    /// Returns the state that the group has had.
+    pub(super) fn quarantine(
         &mut self,
         group: GroupId,
         published: LogIndex,
         placeholder: Option<Box<GroupState<M>>>,
-    ) {
+    ) -> Option<Box<GroupState<M>>> {
         self.cancel_unsynced_checkpoint();
+        let mut state = self.groups.remove(&group);
         let mut deferred =
-            self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
+            state.as_mut().map(|state| std::mem::take(&mut state.deferred)).unwrap_or_default();
         deferred.retain(|entry| entry.index <= published);
         self.compacting.remove(&group);
 
@@ -218,6 +253,7 @@ impl<M: StateMachine> Applier<M> {
                 published,
                 placeholder,
                 can_reopen,
+                failure: None,
                 reopen_after,
                 deferred,
                 replay: None,
@@ -225,10 +261,10 @@ impl<M: StateMachine> Applier<M> {
         );
 
         changes.extend(lost.map(|meta| QuarantineChange::SnapshotLost(group, meta)));
-        changes.push(QuarantineChange::Began { group, can_reopen });
         if self.is_frozen() {
             probe("repair/all-groups-wait-for-root");
         }
+        state
     }
 
     /// Restores a quarantined group. The first call opens the group from its last checkpoint, and
@@ -243,7 +279,9 @@ impl<M: StateMachine> Applier<M> {
         entries: &[Entry],
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let is_possible = |quarantined: &&mut Quarantined<M>| {
-            quarantined.can_reopen && self.checkpoints >= quarantined.reopen_after
+            quarantined.can_reopen
+                && self.checkpoints >= quarantined.reopen_after
+                && quarantined.failure.is_none_or(FailureKind::is_reopened)
         };
         let Some(quarantined) = self.quarantines.groups.get_mut(&group).filter(is_possible) else {
             probe("repair/reopening-refused");
@@ -262,6 +300,10 @@ impl<M: StateMachine> Applier<M> {
             let changes = has_placeholder.then(describe).transpose()?;
             Ok((replay, changes))
         });
+        if let Some(failure) = self.failure_in(group, &result) {
+            self.fail(group, published, failure);
+            return Ok(None);
+        }
         let Some((replay, changes)) = self.unless_damaged(result)? else {
             probe("repair/reopening-meets-damage");
             self.quarantines.changes.push(QuarantineChange::Began { group, can_reopen: true });

@@ -11,7 +11,6 @@ use crate::extension::ApplyHooks;
 use crate::extension::opener::{RecordSource, TransferError};
 use crate::multiraft::wire::SnapshotItem;
 use crate::types::LogIndex;
-use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use quorate_raft::buggify;
@@ -26,10 +25,17 @@ const ITEM_BYTES_MAX: usize = 16 << 20;
 const PART_BYTES: usize = 1 << 20;
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 30;
 
+/// All items of a snapshot, as a backup has stored them.
+pub(crate) type Chunks = Box<dyn Iterator<Item = Result<Vec<SnapshotItem>, StorageError>> + Send>;
+
 /// The records of one snapshot that are still to be read.
 pub struct RecordStream {
     /// `None` after the last record. The mutex only makes the type `Sync`.
     source: Mutex<Option<RecordSource>>,
+    /// Set instead of `source` for an import.
+    chunks: Option<Mutex<Chunks>>,
+    /// The last item that was read.
+    cursor: Option<(u8, Bytes)>,
     read: u64,
     /// What remains of a record that is being split.
     rest: Bytes,
@@ -46,17 +52,55 @@ impl fmt::Debug for RecordStream {
 }
 
 impl RecordStream {
+    pub(crate) fn new(source: RecordSource, may_split: bool) -> RecordStream {
+        RecordStream {
+            source: Mutex::new(Some(source)),
+            chunks: None,
+            cursor: None,
+            read: 0,
+            rest: Bytes::new(),
+            may_split,
+            items_max: u64::MAX,
+        }
+    }
+
+    pub(crate) fn of_chunks(chunks: Chunks) -> RecordStream {
+        let none = Box::new(std::iter::empty());
+        RecordStream { chunks: Some(Mutex::new(chunks)), ..RecordStream::new(none, false) }
+    }
+
     /// Returns whether the next unread record directly follows `cursor`, or the trees that it is in.
     pub(crate) fn continues(&self, cursor: Option<&(u8, Bytes)>) -> bool {
-        match cursor {
-            Some((RECORDS, key)) => self.read > 0 && key[..] == (self.read - 1).to_be_bytes(),
-            _ => self.read == 0,
+        match &self.cursor {
+            Some(last) => cursor == Some(last),
+            None => cursor.is_none_or(|(kind, _)| *kind != RECORDS),
         }
     }
 
     /// Adds at least one record to `items`, and more until they hold about `bytes_max`. Returns
     /// whether no record remains.
     pub(crate) fn fill(
+        &mut self,
+        items: &mut Vec<SnapshotItem>,
+        bytes_max: usize,
+    ) -> Result<bool, StorageError> {
+        let before = items.len();
+        let is_last = match &mut self.chunks {
+            Some(chunks) => {
+                let chunks = chunks.get_mut().unwrap_or_else(PoisonError::into_inner);
+                let chunk = chunks.find(|chunk| !chunk.as_ref().is_ok_and(Vec::is_empty));
+                chunk.transpose()?.map(|chunk| items.extend(chunk)).is_none()
+            }
+            None => self.add_records(items, bytes_max)?,
+        };
+
+        if let Some(last) = items[before..].last() {
+            self.cursor = Some((last.kind, last.key.clone()));
+        }
+        Ok(is_last)
+    }
+
+    fn add_records(
         &mut self,
         items: &mut Vec<SnapshotItem>,
         bytes_max: usize,
@@ -123,22 +167,6 @@ impl<M: StateMachine> Applier<M> {
     /// Returns the last entry that a loaded group's state outside the trees had when it was opened.
     pub(crate) fn stored_index(&self, group: GroupId) -> LogIndex {
         self.machine(group).map_or(LogIndex::ZERO, M::Extension::stored_index)
-    }
-
-    /// Returns the records that belong to the snapshot that `pin` has just returned.
-    pub(crate) fn records(&mut self, group: GroupId) -> Result<Option<RecordStream>, StorageError> {
-        let state = self.groups.get_mut(&group).expect("a pinned group is loaded");
-        let Some(backing) = state.machine.backing() else { return Ok(None) };
-        let source = backing.records()?;
-
-        let may_split = self.root.version >= ClusterVersion::V4;
-        Ok(source.map(|source| RecordStream {
-            source: Mutex::new(Some(source)),
-            read: 0,
-            rest: Bytes::new(),
-            may_split,
-            items_max: u64::MAX,
-        }))
     }
 
     pub(crate) fn needs_clean_up(&self) -> bool {

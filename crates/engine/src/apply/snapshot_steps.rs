@@ -89,3 +89,14 @@ pub fn checksum(items: &[SnapshotItem]) -> u32 {
     }
     crc
 }
+
+impl InstallStep {
+    pub(crate) fn group(&self) -> GroupId {
+        match self {
+            InstallStep::Chunk(chunk) => chunk.group,
+            InstallStep::Begin { group, .. }
+            | InstallStep::Finish { group }
+            | InstallStep::Abort { group } => *group,
+        }
+    }
+}

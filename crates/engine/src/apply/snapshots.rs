@@ -37,7 +37,7 @@ use super::records::RecordStream;
 pub use super::snapshot_steps::{ChunkInstalled, InstallReady, InstallStep, Pin, checksum};
 use crate::extension::opener::TransferError;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
-use crate::types::{NodeId, StorageError};
+use crate::types::{GroupId, NodeId, StorageError};
 use bytes::Bytes;
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
@@ -146,6 +146,21 @@ impl SnapshotServer {
         self.offered.insert(pin.id, Offered { pin, streamed, since_ms: now, used_ms: now });
     }
 
+    /// Returns whether one of the group's snapshots ends with records.
+    pub(crate) fn has_records(&self, group: GroupId) -> bool {
+        self.offered.values().any(|it| it.pin.group == group && it.streamed.is_some())
+    }
+
+    /// Moves the group's snapshots to a server of their own, until `merge`.
+    pub(crate) fn split_off(&mut self, group: GroupId) -> SnapshotServer {
+        let offered = self.offered.extract_if(.., |_, it| it.pin.group == group).collect();
+        SnapshotServer { offered, ..*self }
+    }
+
+    pub(crate) fn merge(&mut self, part: SnapshotServer) {
+        self.offered.extend(part.offered);
+    }
+
     /// Advances the clock and releases expired snapshots.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
@@ -198,6 +213,8 @@ impl SnapshotServer {
             read => read?,
         };
 
+        // The recipient handles a chunk of nothing but records on a thread of its own.
+        last &= offered.streamed.is_none() || items.is_empty();
         if let Some(streamed) = offered.streamed.as_mut().filter(|_| last) {
             streamed.size_next_chunk(now);
             let mut filled = streamed.records.fill(&mut items, self.chunk_bytes);

@@ -80,15 +80,30 @@ impl<M: StateMachine> Applier<M> {
         self.new_loan(group, None).expect("a group stays until it is synced")
     }
 
-    pub(crate) fn end_sync(&mut self, loan: Loan<M>) {
-        self.syncs.groups.remove(&loan.group());
+    pub(crate) fn end_sync(
+        &mut self,
+        loan: Loan<M>,
+        result: Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let group = loan.group();
+        let applied = loan.meta().applied;
         self.put_back(loan.state);
+
+        // The quarantine cancels the checkpoint only while that still waits for the group.
+        self.guard(group, applied, result)?;
+        self.syncs.groups.remove(&group);
+        Ok(())
     }
 
     /// Syncs the group now if the checkpoint waits for it. Call this before its machine is dropped.
     pub(super) fn sync_if_awaited(&mut self, group: GroupId) -> Result<(), StorageError> {
         if self.syncs.groups.contains(&group) {
-            M::Extension::sync(self.machine_mut(group).expect("the group is not lent"))?;
+            let synced =
+                M::Extension::sync(self.machine_mut(group).expect("the group is not lent"));
+            match self.failure_in(group, &synced) {
+                Some(_) => self.cancel_unsynced_checkpoint(),
+                None => synced?,
+            }
             self.syncs.groups.remove(&group);
         }
         Ok(())

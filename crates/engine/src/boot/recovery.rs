@@ -203,10 +203,10 @@ impl Recovery {
 
         let mut starts = Vec::new();
         for (group, mut boot) in replicas {
+            applier.fail_if_ahead(group, boot.last)?;
             let state = applier.boot_batch_or_placeholder(group)?;
             // What an application's own store has applied is committed too. The group has no snapshot
             // before it has replayed that far, and its quorum may need one.
-            applier.check_not_ahead(group, boot.last)?;
             boot.hard.commit = boot.hard.commit.max(applier.stored_index(group));
             starts.push(GroupStart { group, boot, state });
         }

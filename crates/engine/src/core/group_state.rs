@@ -4,6 +4,17 @@ use crate::multiraft::output::SoftState;
 use crate::types::{AlarmKind, ConfState, GroupId, LogIndex, NodeId, Term};
 use quorate_raft::Role;
 
+/// How a replica's state compares with its leader's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// That includes a state machine without a hash.
+    Matches,
+    Differs,
+    /// The replica is new, or has failed.
+    Empty,
+    Unknown,
+}
+
 #[derive(Debug)]
 pub struct GroupState {
     pub soft: SoftState,

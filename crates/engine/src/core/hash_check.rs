@@ -19,7 +19,7 @@
 
 use super::events::HashMismatch;
 use super::facts::Facts;
-use super::group_state::GroupState;
+use super::group_state::{GroupState, Standing};
 use crate::apply::UNKNOWN_HASH;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, LogIndex, NodeId};
@@ -30,11 +30,14 @@ const SAMPLES_KEPT_MAX: usize = 64;
 /// Maximum number of sampled hashes per message; older ones are left out. That loses nothing,
 /// because a replica that has diverged also differs in all later hashes.
 const SAMPLES_SENT_MAX: usize = 16;
+/// Number of batches whose hashes a leader keeps besides the samples. A move would otherwise wait for the next
+/// sample, which takes long under a light and steady load.
+const BATCHES_KEPT_MAX: usize = 64;
 /// How long to wait for more replicas to form a majority before reporting a mismatch without naming
 /// a member, at the default election timeout.
 const MAJORITY_WAIT_MS: u64 = 3_000;
 /// Interval for resending unchanged hashes, in case the message was lost. Every copy counts.
-const RESEND_MS: u64 = 1_000;
+pub(super) const RESEND_MS: u64 = 1_000;
 /// Interval for proposing an alarm again, in case the proposal was lost in a leader change. The
 /// earlier proposal stays valid, and raising an alarm twice changes nothing.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -51,6 +54,9 @@ impl HashHistory {
     /// hash, and the others must be hashes at sampled log indexes.
     pub fn extend(&mut self, mut hashes: Vec<(LogIndex, u64)>) {
         let Some(newest) = hashes.pop() else { return };
+        if newest.0 == LogIndex::ZERO {
+            self.sampled.clear();
+        }
         self.add(hashes, newest);
     }
 
@@ -78,6 +84,11 @@ impl HashHistory {
         }
         let at = self.sampled.binary_search_by_key(&index, |pair| pair.0).ok()?;
         Some(self.sampled[at].1)
+    }
+
+    /// Returns whether the replica has nothing to compare, because it is new or has failed.
+    fn is_empty(&self) -> bool {
+        self.newest.0 == LogIndex::ZERO
     }
 
     /// Returns whether the histories match at `since` or later. An earlier match does not refute a difference.
@@ -176,11 +187,15 @@ pub struct HashCheck {
     /// The applied index, and the state's hash there.
     current: (LogIndex, u64),
     history: HashHistory,
+    /// The hashes after the latest batches, once `keep_batches` has asked for them.
+    batches: VecDeque<(LogIndex, u64)>,
     /// The applied index and the time at which this replica last sent its hashes to the leader.
     sent_index: LogIndex,
     sent_ms: u64,
     peers: PeerHashes,
     reported_ms: Option<u64>,
+    /// When `take_wrong` next returns any replica.
+    announce_at_ms: u64,
 }
 
 /// A mismatch that the leader is to report.
@@ -196,10 +211,12 @@ impl HashCheck {
         HashCheck {
             current: (applied, 0),
             history: HashHistory::default(),
+            batches: VecDeque::new(),
             sent_index: LogIndex::ZERO,
             sent_ms: 0,
             peers: PeerHashes::default(),
             reported_ms: None,
+            announce_at_ms: 0,
         }
     }
 
@@ -212,6 +229,28 @@ impl HashCheck {
         if hash != UNKNOWN_HASH {
             self.history.add(sampled, self.current);
         }
+
+        if !self.batches.is_empty() {
+            if self.batches.len() == BATCHES_KEPT_MAX {
+                self.batches.pop_front();
+            }
+            self.batches.push_back(self.history.newest);
+        }
+    }
+
+    /// Begins or ends keeping the hash of each batch, for `standing`.
+    pub fn keep_batches(&mut self, keeps: bool) {
+        if !keeps {
+            self.batches = VecDeque::new();
+        } else if self.batches.is_empty() {
+            self.batches.push_back(self.history.newest);
+        }
+    }
+
+    /// Discards the hashes of a state that a snapshot has replaced.
+    pub fn forget_own(&mut self) {
+        self.history = HashHistory::default();
+        self.keep_batches(false);
     }
 
     pub fn on_report(&mut self, from: NodeId, hashes: Vec<(LogIndex, u64)>) {
@@ -221,6 +260,7 @@ impl HashCheck {
     /// Discards the hashes exchanged with other replicas, which may be stale.
     pub fn reset(&mut self) {
         self.peers = PeerHashes::default();
+        self.keep_batches(false);
         self.sent_index = LogIndex::ZERO;
         self.sent_ms = 0;
     }
@@ -235,6 +275,17 @@ impl HashCheck {
         if self.peers.is_decided { self.diverged(group) } else { &[] }
     }
 
+    /// Returns the outvoted replicas and the learners that differ, once in each `RESEND_MS`.
+    pub fn take_wrong(&mut self, facts: &Facts, group: &GroupState) -> Vec<NodeId> {
+        if self.diverged(group).is_empty() || facts.now_ms < self.announce_at_ms {
+            return Vec::new();
+        }
+        self.announce_at_ms = facts.now_ms + RESEND_MS;
+
+        let is_wrong = |id: &NodeId| self.peers.is_decided || group.conf.learners.contains(id);
+        self.diverged(group).iter().copied().filter(is_wrong).collect()
+    }
+
     /// Returns the voters that have not reported to this leader yet, or whose hash differs from its own.
     pub fn unchecked_voters(&self, facts: &Facts, group: &GroupState) -> Vec<NodeId> {
         // A group quiesces only if its replicas match, and then exchanges no hashes.
@@ -247,7 +298,32 @@ impl HashCheck {
             both_have_hashes && self.history.compare(other).is_some_and(|(_, is_equal)| !is_equal)
         };
         let followers = group.conf.voters.iter().copied().filter(|id| *id != facts.node());
-        followers.filter(|id| self.peers.others.get(id).is_none_or(differs)).collect()
+        followers
+            .filter(|id| self.peers.others.get(id).is_none_or(|it| it.is_empty() || differs(it)))
+            .collect()
+    }
+
+    /// Returns whether `member` has reported a state at `index` or later to this leader.
+    pub fn has_applied(&self, member: NodeId, index: LogIndex) -> bool {
+        self.peers.others.get(&member).is_some_and(|it| !it.is_empty() && it.newest.0 >= index)
+    }
+
+    /// Compares `member`'s replica with this leader's, at `since` or later.
+    pub fn standing(&self, facts: &Facts, member: NodeId, since: LogIndex) -> Standing {
+        if member == facts.node() || self.current.1 == 0 {
+            return Standing::Matches;
+        }
+        let Some(other) = self.peers.others.get(&member) else { return Standing::Unknown };
+
+        let batch = self.batches.iter().find(|(index, _)| *index == other.newest.0);
+        let compared = batch.map(|&(index, hash)| (index, hash == other.newest.1));
+        match compared.or_else(|| self.history.compare(other)) {
+            _ if other.is_empty() => Standing::Empty,
+            _ if other.newest.1 == 0 => Standing::Matches,
+            Some((_, false)) => Standing::Differs,
+            Some((index, true)) if index >= since => Standing::Matches,
+            _ => Standing::Unknown,
+        }
     }
 
     /// Returns whether every present follower has reported this leader's applied index and hash.
@@ -304,8 +380,14 @@ impl HashCheck {
             || is_new && !self.matches_majority(facts, group, facts.node(), LogIndex::ZERO)
     }
 
-    /// Returns the message that this follower is to send to its leader now, if any.
-    pub fn take_report(&mut self, facts: &Facts, group: &GroupState) -> Option<NodeMessage> {
+    /// Returns the message that this follower is to send to its leader now, if any. A replica that
+    /// `has_failed` reports that it has no state.
+    pub fn take_report(
+        &mut self,
+        facts: &Facts,
+        group: &GroupState,
+        has_failed: bool,
+    ) -> Option<NodeMessage> {
         let gap_ms = if group.is_root() { 0 } else { report_gap_ms(facts) };
         let has_news = group.applied > self.sent_index && facts.now_ms >= self.sent_ms + gap_ms;
         let is_due = has_news || facts.now_ms >= self.sent_ms + RESEND_MS;
@@ -315,7 +397,9 @@ impl HashCheck {
 
         self.sent_index = group.applied;
         self.sent_ms = facts.now_ms;
-        Some(NodeMessage::StateHashes { group: group.id(), hashes: self.history.recent() })
+        let hashes =
+            if has_failed { HashHistory::default().recent() } else { self.history.recent() };
+        Some(NodeMessage::StateHashes { group: group.id(), hashes })
     }
 
     /// Compares this leader's hashes with its followers', and returns a mismatch that needs an alarm.
@@ -352,8 +436,7 @@ impl HashCheck {
 
     fn find_mismatch(&mut self, facts: &Facts, group: &GroupState) -> Option<HashMismatch> {
         // A learner without any state must not keep a majority from forming.
-        let has_state =
-            |id: &NodeId| self.peers.others.get(id).is_some_and(|it| it.newest.0 > LogIndex::ZERO);
+        let has_state = |id: &NodeId| self.peers.others.get(id).is_some_and(|it| !it.is_empty());
         let mut members = group.conf.members();
         members.retain(|id| !group.conf.learners.contains(id) || has_state(id));
 
@@ -364,7 +447,9 @@ impl HashCheck {
     /// Forgets the diverged replicas that have matched since.
     fn clear_matching(&mut self, node: NodeId) {
         let PeerHashes { others, diverged, diverged_at, .. } = &mut self.peers;
-        let agrees = |other| self.history.matches_since(other, *diverged_at);
+        let agrees = |other: &HashHistory| {
+            other.is_empty() || self.history.matches_since(other, *diverged_at)
+        };
         let is_cleared = |id: &NodeId| {
             if *id == node {
                 others.values().all(agrees)

@@ -22,7 +22,7 @@ use crate::cluster::state::ClusterState;
 use crate::extension::{ApplyHooks, EffectOf};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
-use crate::repair::WalRepairJob;
+use crate::repair::{RepairEvent, WalRepairJob};
 use crate::types::{GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,6 +118,8 @@ impl<M: StateMachine> Effect<M> {
             // Publish the new membership before the responses, so that a client that changed it
             // sees its change.
             Effect::Root(_) => 3,
+            // It explains the errors of the requests that it ends.
+            Effect::Report(Event::Repair(RepairEvent::ReplicaFailed(..))) => 3,
             Effect::Answer { .. } => 4,
             // Discard before writing, because a WAL batch of the same iteration may append new
             // entries at the discarded indexes.

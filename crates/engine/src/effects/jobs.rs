@@ -1,12 +1,14 @@
 //! The jobs that the core and the workers queue for each worker.
 
 use crate::apply::WalNews;
+use crate::apply::pins::PinnedState;
 use crate::apply::policy::SpacePolicy;
 use crate::apply::records::RecordStream;
 use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};
 use crate::multiraft::output::{ApplyJob, BatchId, LogRead, WalBatch};
 use crate::multiraft::wire::SnapshotFetch;
 use crate::repair::{ApplyRepairJob, StoreRepairJob, WalRepairJob};
+use crate::types::callback::Callback;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, NodeId};
 use quorate_storage::btree::{CheckpointDone, CheckpointJob};
@@ -48,6 +50,9 @@ pub enum ApplyWorkerJob {
         /// The follower that needs the snapshot.
         to: NodeId,
     },
+    /// Pins the group for a backup. The result is `None` if the replica has no whole state now.
+    #[doc(hidden)]
+    PinForBackup(GroupId, Callback<Option<PinnedState>>),
     /// Loads an evicted group back into memory, because a client request is waiting for that group.
     Unfold(GroupId),
     /// Notifies the apply worker that the store worker has made the running checkpoint durable.
@@ -78,7 +83,9 @@ impl ApplyWorkerJob {
     /// Returns the group whose state the job needs.
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
-            ApplyWorkerJob::Pin { group, .. } => Some(*group),
+            ApplyWorkerJob::Pin { group, .. } | ApplyWorkerJob::PinForBackup(group, _) => {
+                Some(*group)
+            }
             other => other.changes(),
         }
     }
@@ -122,4 +129,15 @@ pub enum StoreJob {
     CleanUp,
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,
+}
+
+impl StoreJob {
+    /// Returns the group whose running transfer the job continues.
+    pub(crate) fn transferred_group(&self) -> Option<GroupId> {
+        match self {
+            StoreJob::Serve { fetch, .. } => Some(fetch.group),
+            StoreJob::Install(step) => Some(step.group()),
+            _ => None,
+        }
+    }
 }

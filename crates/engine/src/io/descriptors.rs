@@ -23,6 +23,12 @@ pub static CLIENTS: ConnectionLimit = ConnectionLimit::new("client");
 /// The limit on accepted peer connections.
 pub static PEERS: ConnectionLimit = ConnectionLimit::new("peer");
 
+/// Returns how many descriptors the process may have open.
+pub(crate) fn limit() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
+
 /// Raises the soft descriptor limit to the hard limit and divides it between `CLIENTS` and `PEERS`.
 /// Returns the descriptor limit. On systems other than Linux, it is raised to at most 10,240.
 pub fn raise_limit() -> usize {
@@ -32,8 +38,7 @@ pub fn raise_limit() -> usize {
         // If raising the limit is not permitted, keep the old one.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: highest, ..old });
     }
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let limit = limit();
     let (clients, peers) = shares(limit);
     CLIENTS.max.store(clients, Relaxed);
     PEERS.max.store(peers, Relaxed);

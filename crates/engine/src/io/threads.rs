@@ -5,6 +5,8 @@ use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::mpsc;
+use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Linux reports both limits as EAGAIN.
@@ -41,6 +43,24 @@ pub fn spawn(
     thread.spawn(move || abort_on_panic(&name, work)).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot start a thread: {error}; {LIMIT_HINT}"))
     })
+}
+
+/// Runs `call` on a new thread, and waits for it for at most `limit`. If the system refuses the thread, this
+/// one makes the call.
+pub(crate) fn run_briefly(limit: Duration, call: Box<dyn FnOnce() + Send>) {
+    let (call_sender, calls) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
+    let (running, ended) = mpsc::channel::<()>();
+    let work = move || {
+        calls.into_iter().for_each(|call| call());
+        drop(running);
+    };
+    if spawn("store-call", work).is_err() {
+        return call();
+    }
+
+    call_sender.send(call).expect("the thread waits for the call");
+    drop(call_sender);
+    let _ = ended.recv_timeout(limit);
 }
 
 /// Makes a blocking call on a new thread. Fails if the system refuses the thread, where Tokio's

@@ -31,7 +31,7 @@ impl Context {
     }
 }
 
-// The engine only reads the list, and a panic in a state machine aborts the process.
+// The engine only reads the list, and drops a state machine that has panicked.
 impl std::panic::UnwindSafe for Context {}
 impl std::panic::RefUnwindSafe for Context {}
 

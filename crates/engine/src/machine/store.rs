@@ -3,13 +3,15 @@
 use super::backing::{Backing, Restore};
 use super::context::{Context, OpenContext, StoreDir};
 use crate::extension::opener::{RecordSink, RecordSource, TransferError};
+use crate::types::failure::catch_panic;
 use crate::types::{LogIndex, StorageError};
 use crate::{ApplyContext, Sessions, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::{self, Debug};
 
-/// Why a store has failed. It stops the member, unless it ends only the transfer of a snapshot.
+/// Why a store has failed. It stops the replica, or the member if that is of the default group. An error
+/// during the transfer of a snapshot ends only that transfer.
 pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A snapshot of a store: a sequence of records of up to 1 GiB each, in any format.
@@ -152,12 +154,16 @@ fn failed(method: &'static str) -> impl Fn(StoreError) -> StorageError {
     }
 }
 
-/// Like `failed`, for a method whose error ends only the transfer of a snapshot.
-fn aborted(method: &'static str) -> impl Fn(StoreError) -> StorageError {
-    move |error| match failed(method)(error) {
+/// Calls a method whose error or panic ends only the transfer of a snapshot.
+fn transfer<T>(
+    method: &'static str,
+    call: impl FnOnce() -> Result<T, StoreError>,
+) -> Result<T, StorageError> {
+    let result = catch_panic(call).unwrap_or_else(|message| Err(message.into()));
+    result.map_err(|error| match failed(method)(error) {
         StorageError::Application(cause) => TransferError::wrap(cause),
         error => error,
-    }
+    })
 }
 
 impl<T: StoreMachine> InStore<T> {
@@ -181,8 +187,8 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     const BATCHES: bool = T::BATCHES;
     const RESTORE: Option<Restore> = Some(|values, dir, index, version| {
         let dir = dir.for_machine(values)?;
-        let mut restorer = T::restore(values, &dir).map_err(aborted("restore"))?;
-        restorer.begin(version).map_err(aborted("begin"))?;
+        let mut restorer = transfer("restore", || T::restore(values, &dir))?;
+        transfer("begin", || restorer.begin(version))?;
         Ok(Box::new(Sink { restorer, dir, index }))
     });
 
@@ -267,8 +273,9 @@ impl<T: StoreMachine> Backing for InStore<T> {
     }
 
     fn records(&mut self) -> Result<Option<RecordSource>, StorageError> {
-        let records = self.store.snapshot().map_err(aborted("snapshot"))?;
-        Ok(Some(Box::new(records.map(|record| record.map_err(aborted("snapshot"))))))
+        let mut records = transfer("snapshot", || self.store.snapshot())?;
+        let next = move || transfer("snapshot", || records.next().transpose()).transpose();
+        Ok(Some(Box::new(std::iter::from_fn(next))))
     }
 }
 
@@ -280,11 +287,12 @@ struct Sink {
 
 impl RecordSink for Sink {
     fn push(&mut self, record: &[u8]) -> Result<(), StorageError> {
-        self.restorer.push(record).map_err(aborted("push"))
+        transfer("push", || self.restorer.push(record))
     }
 
     fn finish(self: Box<Self>) -> Result<(), StorageError> {
-        self.restorer.finish(self.index).map_err(aborted("finish"))?;
-        self.dir.synced()
+        let Sink { restorer, dir, index } = *self;
+        transfer("finish", || restorer.finish(index))?;
+        dir.synced()
     }
 }

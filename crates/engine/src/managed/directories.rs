@@ -10,27 +10,50 @@
 //! `GroupMeta::installed`, so a snapshot takes effect atomically with the checkpoint that follows
 //! it. A directory is deleted once neither checkpoint names it.
 
+use super::containment::StillBusy;
 use super::machine_type::AnyMachine;
+use super::patience::{Patience, STORE_WAIT};
 use crate::boot::state_dir::{STATE_DIR, remove_all};
 use crate::extension::opener::{InUse, Replica, Source};
 use crate::io::Disk;
 use crate::machine::context::StoreDir;
 use crate::runtime::lock;
+use crate::types::failure::catch_panic;
 use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 type Name = (GroupId, LogIndex);
-/// A store that is yet to be closed. The thread that closes it holds the lock meanwhile.
-type Retired = Arc<Mutex<Option<Box<dyn AnyMachine>>>>;
+
+/// A store that is yet to be closed.
+#[derive(Debug)]
+struct Retired {
+    group: GroupId,
+    /// The thread that closes it holds the lock meanwhile.
+    machine: Mutex<Option<Box<dyn AnyMachine>>>,
+    /// Whether a caller has waited for that in vain.
+    is_hung: AtomicBool,
+    is_closed: AtomicBool,
+}
+
+impl Retired {
+    fn close(&self) {
+        // A store that has failed may panic again.
+        let mut machine = lock(&self.machine);
+        let _ = catch_panic(|| *machine = None);
+        self.is_closed.store(true, SeqCst);
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Directories {
     disk: Arc<dyn Disk>,
     root: PathBuf,
     listing: Mutex<Listing>,
+    patience: Patience,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +65,9 @@ struct Listing {
     serial: u64,
     /// The directories to delete.
     leftovers: Vec<PathBuf>,
-    retired: Vec<(GroupId, Retired)>,
+    retired: Vec<Arc<Retired>>,
+    /// The groups whose stores have failed since they were last opened.
+    failed: BTreeSet<GroupId>,
 }
 
 impl Listing {
@@ -62,7 +87,11 @@ impl Listing {
 
 impl Directories {
     /// Reads the names of the existing directories, and changes nothing.
-    pub fn list(disk: Arc<dyn Disk>, data_dir: &Path) -> Result<Directories, StorageError> {
+    pub fn list(
+        disk: Arc<dyn Disk>,
+        data_dir: &Path,
+        patience: Patience,
+    ) -> Result<Directories, StorageError> {
         let root = data_dir.join(STATE_DIR);
         let mut listing = Listing::default();
         let names = if disk.exists(&root)? { disk.list(&root)? } else { Vec::new() };
@@ -75,23 +104,34 @@ impl Directories {
                 listing.leftovers.push(root.join(name));
             }
         }
-        Ok(Directories { disk, root, listing: Mutex::new(listing) })
+        Ok(Directories { disk, root, listing: Mutex::new(listing), patience })
     }
 
     fn path(&self, (group, index): Name, suffix: &str) -> PathBuf {
         self.root.join(format!("{}-{}{suffix}", group.0, index.0))
     }
 
-    /// Returns the replica's directory, which is created if necessary.
-    pub fn open(&self, replica: Replica<'_>) -> Result<StoreDir, StorageError> {
-        self.close(|group| group == replica.group);
+    /// Returns the replica's directory, which is created if necessary, and whether a snapshot has just
+    /// supplied it.
+    pub fn open(&self, replica: Replica<'_>) -> Result<(StoreDir, bool), StorageError> {
+        if !self.close(|group| group == replica.group) {
+            return Err(StorageError::application(StillBusy("closing")));
+        }
 
         let mut name = (replica.group, replica.installed);
         let mut listing = lock(&self.listing);
-        match (replica.source == Source::Snapshot).then(|| listing.take_staged(name)).flatten() {
+        let staged =
+            (replica.source == Source::Snapshot).then(|| listing.take_staged(name)).flatten();
+        let has_failed = listing.failed.remove(&replica.group);
+        if has_failed && staged.is_some() && listing.complete.contains(&name) {
+            self.set_aside(&mut listing, name)?;
+        }
+
+        let is_new = staged.is_some() && !listing.complete.contains(&name);
+        match staged {
+            Some(staged) if is_new => self.disk.rename(&staged, &self.path(name, ""))?,
             // The replica has installed this snapshot before, and its store may be open.
-            Some(staged) if listing.complete.contains(&name) => remove_all(&*self.disk, &staged)?,
-            Some(staged) => self.disk.rename(&staged, &self.path(name, ""))?,
+            Some(staged) => remove_all(&*self.disk, &staged)?,
             None => {
                 name = listing.resolve(name.0, name.1);
                 self.disk.create_dir_all(&self.path(name, ""))?;
@@ -101,7 +141,30 @@ impl Directories {
         // The process that renamed the directory may have been killed before this sync.
         self.disk.sync_dir(&self.root)?;
         listing.complete.insert(name);
-        Ok(StoreDir::new(self.disk.clone(), self.path(name, "")))
+        Ok((StoreDir::new(self.disk.clone(), self.path(name, "")), is_new))
+    }
+
+    pub fn on_failure(&self, group: GroupId) {
+        lock(&self.listing).failed.insert(group);
+    }
+
+    /// Deletes the store of a snapshot that has turned out to be unusable.
+    pub fn reject(&self, replica: Replica<'_>) -> Result<(), StorageError> {
+        let old = self.set_aside(&mut lock(&self.listing), (replica.group, replica.installed))?;
+        lock(&self.listing).leftovers.retain(|other| *other != old);
+        remove_all(&*self.disk, &old)
+    }
+
+    /// Renames a directory for `clean_up`, so that a crash cannot leave part of a store under a valid name.
+    fn set_aside(&self, listing: &mut Listing, name: Name) -> Result<PathBuf, StorageError> {
+        listing.serial += 1;
+        let old = self.path(name, &format!(".{}.old", listing.serial));
+        self.disk.rename(&self.path(name, ""), &old)?;
+        self.disk.sync_dir(&self.root)?;
+
+        listing.complete.remove(&name);
+        listing.leftovers.push(old.clone());
+        Ok(old)
     }
 
     /// Creates an empty directory for the snapshot at `index`.
@@ -121,40 +184,44 @@ impl Directories {
 
     /// Renames the directories that are not in use, for `clean_up` to delete.
     pub fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
-        let mut listing = lock(&self.listing);
+        let listing = lock(&self.listing);
         let is_unused = |name: &Name| {
             let names =
                 |all: Vec<_>| all.into_iter().any(|index| listing.resolve(name.0, index) == *name);
             !in_use(name.0).is_none_or(names)
         };
         let unused: Vec<Name> = listing.complete.iter().copied().filter(is_unused).collect();
-        listing.complete.retain(|name| !unused.contains(name));
-        listing.serial += 1;
-        let suffix = format!(".{}.old", listing.serial);
         drop(listing);
 
         for name in unused {
-            probe("managed/store-deleted");
-            self.close(|group| group == name.0);
-            // Rename first, so that a crash cannot leave part of a store under a valid name.
-            self.disk.rename(&self.path(name, ""), &self.path(name, &suffix))?;
-            self.disk.sync_dir(&self.root)?;
-            lock(&self.listing).leftovers.push(self.path(name, &suffix));
+            if self.close(|group| group == name.0) {
+                probe("managed/store-deleted");
+                self.set_aside(&mut lock(&self.listing), name)?;
+            }
         }
         Ok(())
     }
 
     pub fn retire(&self, group: GroupId, machine: Box<dyn AnyMachine>) {
-        lock(&self.listing).retired.push((group, Arc::new(Mutex::new(Some(machine)))));
+        let machine = Mutex::new(Some(machine));
+        let retired = Retired { group, machine, is_hung: false.into(), is_closed: false.into() };
+        lock(&self.listing).retired.push(Arc::new(retired));
     }
 
-    /// Closes the retired stores of the chosen groups, or waits until another thread has.
-    fn close(&self, is_chosen: impl Fn(GroupId) -> bool) {
-        let next = || lock(&self.listing).retired.iter().find(|it| is_chosen(it.0)).cloned();
-        while let Some((_, store)) = next() {
-            *lock(&store) = None;
-            lock(&self.listing).retired.retain(|(_, other)| !Arc::ptr_eq(other, &store));
+    /// Closes the retired stores of the chosen groups, or waits until another thread has. Returns false if
+    /// one of them hangs.
+    fn close(&self, is_chosen: impl Fn(GroupId) -> bool) -> bool {
+        let mut chosen = lock(&self.listing).retired.clone();
+        chosen.retain(|store| is_chosen(store.group));
+
+        for store in chosen.iter().filter(|store| !store.is_hung.load(SeqCst)) {
+            let closing = store.clone();
+            self.patience.run(STORE_WAIT, move || closing.close());
+            store.is_hung.store(!store.is_closed.load(SeqCst), SeqCst);
         }
+
+        lock(&self.listing).retired.retain(|store| !store.is_closed.load(SeqCst));
+        chosen.iter().all(|store| store.is_closed.load(SeqCst))
     }
 
     pub fn needs_clean_up(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Why a request failed, and why a binary cannot run a group.
 
+use crate::types::failure::{FailureKind, ReplicaFailure};
 use crate::types::{Error, GroupId, LogIndex, Member, NodeId, StorageError};
 
 /// Why a request to a [`Node`](crate::Node) or a [`Group`](crate::Group) failed.
@@ -33,8 +34,10 @@ pub enum RequestError {
         /// Whether this member knows a leader of that group. If not, a quorum may be down.
         has_leader: bool,
     },
-    /// The default group cannot be created or deleted.
-    #[error("the default Raft group always exists, and cannot be created or deleted")]
+    /// The default group cannot be created, deleted or discarded.
+    #[error(
+        "the default Raft group always exists, and cannot be created or deleted, nor its replica discarded"
+    )]
     DefaultGroup,
     /// The command needs an application version that is not active yet.
     #[error(
@@ -94,6 +97,31 @@ pub enum RequestError {
     /// The time was not reset, because the wall clocks of a majority of the voters do not agree.
     #[error("no majority of the voters has the same time; set their clocks first")]
     ClocksDisagree,
+    /// This member has stopped its replica of the group. The replicas on other members may still work.
+    #[error("{failure}")]
+    #[non_exhaustive]
+    ReplicaFailed {
+        /// The group, the log index and the cause.
+        failure: Box<ReplicaFailure>,
+        /// Whether the request was already on its way, and so may take effect on other replicas or later.
+        is_outcome_unknown: bool,
+    },
+    /// A read needs a store of the application's own that was closed, and could not be opened again.
+    #[error("cannot open the store of group {group:?}: {cause}")]
+    StoreUnavailable {
+        /// The group's name.
+        group: String,
+        /// The store's error, such as a lack of file descriptors.
+        cause: String,
+    },
+    /// The group's only replica cannot be discarded, because no other could replace it.
+    #[error(
+        "this member has the group's only replica; delete the group and import a backup instead"
+    )]
+    OnlyReplica,
+    /// This member cannot import a group now, for the given reason.
+    #[error("{0}")]
+    ImportRefused(&'static str),
 }
 
 impl RequestError {
@@ -108,7 +136,7 @@ impl RequestError {
                     | Error::TimeoutLeaderFail
                     | Error::TimeoutConnectionLost
                     | Error::TimeoutLeaderTransfer
-            )
+            ) | RequestError::ReplicaFailed { is_outcome_unknown: true, .. }
         )
     }
 
@@ -124,7 +152,9 @@ impl RequestError {
                 | Error::NotEnoughStarted
                 | Error::LearnerNotReady,
             )
-            | RequestError::CatchingUp { .. } => true,
+            | RequestError::CatchingUp { .. }
+            | RequestError::StoreUnavailable { .. } => true,
+            RequestError::ReplicaFailed { failure, .. } => failure.kind != FailureKind::Error,
             other => other.is_outcome_unknown(),
         }
     }

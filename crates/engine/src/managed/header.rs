@@ -4,7 +4,7 @@ use crate::codec::varint::{put_bool, put_varint};
 use crate::codec::{DecodeError, Reader};
 use crate::types::{LogIndex, StorageError};
 use bytes::{Bytes, BytesMut};
-use quorate_storage::btree::Tree;
+use quorate_storage::btree::{Tree, View};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -79,6 +79,10 @@ impl Header {
 
     pub fn load(tree: &Tree) -> Result<Option<Header>, StorageError> {
         tree.get(KEY)?.map_or(Ok(None), |item| Header::of_row(KEY, &item.value))
+    }
+
+    pub fn of_view(view: &View) -> Result<Option<Header>, StorageError> {
+        view.get(KEY)?.map_or(Ok(None), |item| Header::of_row(KEY, &item.value))
     }
 
     /// Returns `None` for any other row of the services tree.

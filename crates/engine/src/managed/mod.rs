@@ -11,26 +11,33 @@
 pub mod backup;
 mod clock;
 mod command;
+mod containment;
 mod digest;
 mod directories;
 mod error;
 mod header;
 mod machine;
 mod machine_type;
+mod open_stores;
 mod opener;
 mod own_store;
+mod patience;
 mod reply_log;
 mod services;
 mod sessions;
+mod slow_opens;
+mod snapshot_hash;
 mod status;
 mod timers;
 mod view;
 
 pub use command::{Command, Operation, Stamp};
+pub use containment::INJECTED_FAILURE;
 pub use error::{RequestError, VersionError};
 pub use machine::Managed;
 pub use machine_type::{AnyReply, AnyView, MachineType};
 pub use opener::Settings;
+pub use patience::Patience;
 pub use services::{Answer, Request, Services, Versions};
 pub use sessions::Reply;
 pub use status::{GroupStatus, PeerProgress};
@@ -39,3 +46,7 @@ pub use view::Indexed;
 pub(crate) use digest::unordered_digest;
 pub(crate) use error::urls;
 pub(crate) use services::{Diverged, Needs};
+
+/// The log indexes that a recovery skips. The lost members may have used some of them, and a stream that is
+/// resumed from there must find its commands gone instead of others in their place.
+pub(crate) const RECOVERY_GAP: u64 = 1 << 40;

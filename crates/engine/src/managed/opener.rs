@@ -1,14 +1,18 @@
 //! Opens `Managed` machines with the application's context and directories.
 
+use super::containment::{StillBusy, locate_opening};
 use super::directories::Directories;
 use super::header::Header;
+use super::open_stores::OpenStores;
 use super::own_store::{self, LABEL_FILE};
+use super::patience::Patience;
 use super::reply_log::REPLIES_FILE;
+use super::slow_opens::SlowOpens;
 use super::{MachineType, Managed};
-use crate::extension::opener::{InUse, Opener, RecordSink, Replica};
+use crate::extension::opener::{InUse, Opener, RecordSink, Replica, Source, TransferError};
 use crate::io::Disk;
 use crate::machine::context::{Context, OpenContext, StoreDir};
-use crate::types::{GroupId, LogIndex, StorageError};
+use crate::types::{GroupId, LogIndex, ReplicaFailure, StorageError};
 use bytes::Bytes;
 use quorate_storage::btree::{Tree, TreeKind};
 use std::path::Path;
@@ -23,11 +27,14 @@ pub struct Settings {
     pub machine_type: Option<&'static MachineType>,
     /// The wall clock minus the core's clock.
     pub clock_offset_ms: i64,
+    /// How many stores of named groups may be open, or 0 for all.
+    pub open_stores_max: usize,
+    pub patience: Patience,
 }
 
 impl Settings {
     pub fn new(machine_type: &'static MachineType, values: Context) -> Settings {
-        Settings { values, machine_type: Some(machine_type), clock_offset_ms: 0 }
+        Settings { values, machine_type: Some(machine_type), ..Settings::default() }
     }
 
     pub(super) fn machine_type(&self) -> &'static MachineType {
@@ -41,6 +48,9 @@ pub(super) struct ManagedOpener {
     machine_type: &'static MachineType,
     /// `None` unless the machine has a store of its own.
     directories: Option<Directories>,
+    open_stores: Option<Arc<OpenStores>>,
+    patience: Patience,
+    slow_opens: SlowOpens,
 }
 
 impl ManagedOpener {
@@ -49,13 +59,30 @@ impl ManagedOpener {
         disk: &Arc<dyn Disk>,
         data_dir: &Path,
     ) -> Result<ManagedOpener, StorageError> {
-        let directories =
-            settings.machine_type().restore.map(|_| Directories::list(disk.clone(), data_dir));
+        let patience = settings.patience;
+        let list = |_| Directories::list(disk.clone(), data_dir, patience);
+        let directories = settings.machine_type().restore.map(list);
         Ok(ManagedOpener {
             values: settings.values.clone(),
             machine_type: settings.machine_type(),
             directories: directories.transpose()?,
+            open_stores: (settings.open_stores_max > 0)
+                .then(|| OpenStores::new(settings.open_stores_max, patience)),
+            patience,
+            slow_opens: SlowOpens::default(),
         })
+    }
+
+    fn context(&self, replica: Replica<'_>, dir: Option<StoreDir>) -> OpenContext {
+        OpenContext {
+            name: replica.name.to_string(),
+            member: replica.member.node,
+            owner: own_store::owner(replica),
+            values: self.values.clone(),
+            applied: replica.applied,
+            dir,
+            ..OpenContext::detached(replica.group, 1)
+        }
     }
 }
 
@@ -69,20 +96,48 @@ impl Opener<Managed> for ManagedOpener {
     }
 
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<Managed, StorageError> {
-        let context = OpenContext {
-            name: replica.name.to_string(),
-            member: replica.member.node,
-            owner: own_store::owner(replica),
-            values: self.values.clone(),
-            applied: replica.applied,
-            dir: self
-                .directories
-                .as_ref()
-                .map(|directories| directories.open(replica))
-                .transpose()?,
-            ..OpenContext::detached(replica.group, 1)
+        let Replica { group, name, applied, source, .. } = replica;
+        let dir = self.directories.as_ref().map(|it| it.open(replica)).transpose();
+        let located = |error| locate_opening(error, (group, name), applied);
+        let opened = dir.map_err(located).map(Option::unzip);
+        let (dir, is_new) = match opened {
+            Ok(opened) => opened,
+            Err(error) if source == Source::Snapshot => return Err(unusable_copy(name, error)),
+            Err(error) => return Err(error),
         };
-        Managed::open_replica(context, self.machine_type, replica.source, trees)
+
+        let is_named = group != GroupId::ROOT;
+        let stores = self.open_stores.clone().filter(|_| is_named);
+        let (context, machine_type) = (self.context(replica, dir), self.machine_type);
+        let open =
+            move || Managed::open_replica(context, machine_type, (source, stores.as_ref()), trees);
+
+        if source == Source::Snapshot {
+            let opened = open();
+            if let Some(directories) = &self.directories
+                && opened.as_ref().is_err_and(|it| ReplicaFailure::behind(it).is_some())
+                && is_new == Some(true)
+            {
+                directories.reject(replica)?;
+            }
+            return opened.map_err(|error| unusable_copy(name, error));
+        }
+        if !is_named || !self.has_own_stores() {
+            return open();
+        }
+
+        let opened = self.slow_opens.open(self.patience, replica, open);
+        opened.unwrap_or_else(|| Err(located(StorageError::application(StillBusy("opening")))))
+    }
+
+    fn placeholder(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<Managed, StorageError> {
+        Ok(Managed::absent(&self.context(replica, None), self.machine_type, trees))
+    }
+
+    fn on_failure(&self, group: GroupId) {
+        if let Some(directories) = &self.directories {
+            directories.on_failure(group);
+        }
     }
 
     fn receive(
@@ -106,6 +161,7 @@ impl Opener<Managed> for ManagedOpener {
     }
 
     fn retain(&self, in_use: InUse<'_>) -> Result<(), StorageError> {
+        self.slow_opens.retain(in_use);
         self.directories.as_ref().map_or(Ok(()), |directories| directories.retain(in_use))
     }
 
@@ -126,6 +182,12 @@ impl Opener<Managed> for ManagedOpener {
     fn clean_up(&self) -> Result<(), StorageError> {
         self.directories.as_ref().map_or(Ok(()), Directories::clean_up)
     }
+}
+
+/// Turns a failure to open a snapshot into one of its transfer. The replica keeps its old state.
+fn unusable_copy(name: &str, error: StorageError) -> StorageError {
+    let Some(ReplicaFailure { cause, .. }) = ReplicaFailure::behind(&error) else { return error };
+    TransferError::wrap(format!("the copy of group {name:?} is unusable: {cause}"))
 }
 
 /// Begins to restore a store once the snapshot's trees have told its version.

@@ -10,14 +10,16 @@
 //! committed, and the store's index then tells whether a crash has kept the commit.
 
 use super::machine_type::{AnyMachine, MachineType};
+use super::open_stores::OpenStores;
 use super::reply_log::ReplyLog;
 use crate::boot::side_file;
 use crate::codec::checksum::crc32;
 use crate::extension::opener::{Replica, Source};
 use crate::machine::context::{OpenContext, StoreDir};
-use crate::types::{LogIndex, StorageError};
+use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 use quorate_storage::btree::StoreIdentity;
+use std::sync::Arc;
 
 pub(super) const LABEL_FILE: &str = ".quorate";
 
@@ -39,14 +41,21 @@ impl OwnStore {
     pub fn open(
         context: &OpenContext,
         dir: StoreDir,
-        machine_type: &MachineType,
+        machine_type: &'static MachineType,
         (source, synced): (Source, LogIndex),
+        stores: Option<&Arc<OpenStores>>,
     ) -> Result<(OwnStore, Box<dyn AnyMachine>), StorageError> {
         let refuse = |problem: String| {
-            let name = &context.name;
-            let dir = dir.location().display();
-            StorageError::application(format!("the store of group {name:?} in {dir} {problem}"))
+            StorageError::application(format!(
+                "the store in {} {problem}",
+                dir.location().display()
+            ))
         };
+        let remedy = remedy(context.group);
+
+        if let Some(stores) = stores {
+            stores.make_room();
+        }
 
         let owner = context.owner.clone();
         let path = dir.location().join(LABEL_FILE);
@@ -58,12 +67,13 @@ impl OwnStore {
             dir.disk().sync_dir(dir.location())?;
             let line = side_file::read(dir.disk(), &path)?.unwrap_or_default();
             let (found, labelled, next) = parse(&line).ok_or_else(|| {
-                refuse(format!("has a damaged file {LABEL_FILE}. Replace this member"))
+                refuse(format!(
+                    "has a damaged file {LABEL_FILE}. Put the original back, or {remedy}"
+                ))
             })?;
             if found != owner {
                 return Err(refuse(format!(
-                    "belongs to {found}, not to {owner}. Put the original directory back, or \
-                     replace this member"
+                    "belongs to {found}, not to {owner}. Put the original directory back, or {remedy}"
                 )));
             }
             // Release 0.3.0 migrates a store without updating its label.
@@ -84,7 +94,7 @@ impl OwnStore {
             return Err(refuse(format!(
                 "reports index {found}, but had synced index {synced}. Either its files were deleted \
                  or replaced, or its `sync` does not make them durable. Put back the files that it had \
-                 when it stopped, or replace this member"
+                 when it stopped, or {remedy}"
             )));
         }
 
@@ -93,6 +103,11 @@ impl OwnStore {
                 file = %path.display(),
                 "a store has no label, so its owner is not checked. That is normal after release 0.3.0"
             );
+        }
+
+        if let Some(stores) = stores {
+            machine =
+                stores.adopt(machine, OpenContext { version, ..context.clone() }, machine_type);
         }
 
         let replies = ReplyLog::open(dir.clone(), found > context.applied)?;
@@ -130,6 +145,10 @@ impl OwnStore {
         line.extend(migration.map(|(next, index)| format!(" next {next} at {index}")));
         side_file::set(self.dir.disk(), &self.dir.location().join(LABEL_FILE), Some(&line))
     }
+}
+
+fn remedy(group: GroupId) -> &'static str {
+    if group == GroupId::ROOT { "replace this member" } else { "call `Group::discard_replica`" }
 }
 
 /// Names the replica. A cluster that is created again has the same IDs, except that of the data

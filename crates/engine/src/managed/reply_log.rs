@@ -11,14 +11,12 @@ use super::sessions::Session;
 use crate::SessionId;
 use crate::codec::Reader;
 use crate::codec::checksum::crc32;
-use crate::io::File;
 use crate::machine::context::StoreDir;
 use crate::types::StorageError;
 use bytes::{BufMut, Bytes};
 use quorate_raft::buggify;
 use quorate_storage::btree::Tree;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 pub(super) const REPLIES_FILE: &str = ".quorate-replies";
 const TEMPORARY_FILE: &str = ".quorate-replies.tmp";
@@ -28,9 +26,8 @@ const SLACK_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) struct ReplyLog {
     dir: StoreDir,
-    /// Each process starts a new file, so that it never appends to a torn record.
-    file: Option<Arc<dyn File>>,
     end: u64,
+    /// It begins at 0, so each process starts a new file, and never appends to a torn record.
     end_max: u64,
     unsaved: Vec<u8>,
     recovered: BTreeMap<(SessionId, u64), Bytes>,
@@ -48,7 +45,7 @@ impl ReplyLog {
             let mut reader = Reader::new(&bytes);
             recovered.extend(std::iter::from_fn(|| read_record(&mut reader)));
         }
-        Ok(ReplyLog { dir, file: None, end: 0, end_max: 0, unsaved: Vec::new(), recovered })
+        Ok(ReplyLog { dir, end: 0, end_max: 0, unsaved: Vec::new(), recovered })
     }
 
     /// Returns the reply to a command that the store had applied when it was opened.
@@ -71,7 +68,7 @@ impl ReplyLog {
             return Ok(());
         }
         if self.end < self.end_max {
-            return self.append();
+            return self.append(REPLIES_FILE);
         }
 
         // The file has reached its limit, so rewrite it from the sessions.
@@ -83,15 +80,15 @@ impl ReplyLog {
         })?;
 
         self.dir.remove_if_exists(TEMPORARY_FILE)?;
-        self.file = Some(self.dir.open(TEMPORARY_FILE)?);
         self.end = 0;
-        self.append()?;
+        self.append(TEMPORARY_FILE)?;
         self.end_max = 2 * self.end + buggify::limit("reply-log", SLACK_BYTES, 64);
         self.dir.rename(TEMPORARY_FILE, REPLIES_FILE)
     }
 
-    fn append(&mut self) -> Result<(), StorageError> {
-        let file = self.file.as_ref().expect("the first save creates the file");
+    /// The file is not kept open, because there may be thousands.
+    fn append(&mut self, name: &str) -> Result<(), StorageError> {
+        let file = self.dir.open(name)?;
         let records = std::mem::take(&mut self.unsaved);
         file.write_at(&[&records], self.end)?;
         self.end += records.len() as u64;

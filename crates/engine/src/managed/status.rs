@@ -3,7 +3,7 @@
 use super::Managed;
 use crate::core::Core;
 use crate::extension::CoreHooks;
-use crate::types::{GroupId, LogIndex, NodeId, Term};
+use crate::types::{GroupId, LogIndex, NodeId, ReplicaFailure, Term};
 
 /// The state of this member's replica of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,8 @@ pub struct GroupStatus {
     /// The members whose `state_hash` differs from the majority's, or all that were compared if there is
     /// no majority. Only the leader knows them all, and a member that differs lists itself.
     pub diverged: Vec<NodeId>,
+    /// Why this member has stopped its replica, if it has.
+    pub failure: Option<ReplicaFailure>,
 }
 
 /// How far a follower has got, as its leader knows it.
@@ -81,6 +83,7 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             } else {
                 group.diverged().to_vec()
             },
+            failure: core.failure(id).cloned(),
             version: core.extension.version(id, applied),
             peers: raft.progress.iter().map(progress).collect(),
         })

@@ -1,9 +1,10 @@
 //! A view together with its position in the log.
 
 use super::header::Skipped;
+use super::open_stores::{OpenView, Slot};
 use super::{AnyView, Command, RequestError};
 use crate::codec::command_batch;
-use crate::types::{Entry, EntryKind, Error, LogIndex, Payload};
+use crate::types::{Entry, EntryKind, Error, LogIndex, Payload, StorageError};
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
@@ -87,10 +88,30 @@ impl<V> Indexed<V> {
 }
 
 impl Indexed<AnyView> {
-    pub(crate) fn typed<V: Clone + 'static>(self) -> Indexed<V> {
-        let Indexed { view, index, time_ms, version, is_unused, skipped, attachment } = self;
-        let view = view.downcast_ref::<V>().expect("a member has one state machine").clone();
-        Indexed { view, index, time_ms, version, is_unused, skipped, attachment }
+    /// Returns `None` if the replica's store is closed, or its state could not be opened.
+    pub(crate) fn typed<V: Clone + 'static>(self) -> Option<Indexed<V>> {
+        match self.view.downcast_ref::<Slot>() {
+            Some(store) => self.with_view(store.view()?),
+            None => self.with_view((self.view.clone(), self.attachment.clone())),
+        }
+    }
+
+    /// Returns whether the view is that of a store which is closed while it is idle.
+    pub(crate) fn is_closable(&self) -> bool {
+        self.view.is::<Slot>()
+    }
+
+    /// Like `typed`, but opens a store that `is_closable`, which may take long.
+    pub(crate) fn open<V: Clone + 'static>(self) -> Result<Option<Indexed<V>>, StorageError> {
+        let store = self.view.clone().downcast::<Slot>().expect("the store is closable");
+        Ok(store.open_view()?.and_then(|view| self.with_view(view)))
+    }
+
+    fn with_view<V: Clone + 'static>(&self, (view, attachment): OpenView) -> Option<Indexed<V>> {
+        let &Indexed { index, time_ms, version, is_unused, .. } = self;
+        let view = view.downcast_ref::<V>()?.clone();
+        let skipped = self.skipped.clone();
+        Some(Indexed { view, index, time_ms, version, is_unused, skipped, attachment })
     }
 }
 

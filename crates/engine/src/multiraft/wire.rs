@@ -106,6 +106,10 @@ pub enum NodeMessage {
     /// Says how long the sender has recently had to wait. Each member sends it on every tick.
     #[doc(hidden)]
     Health(Box<HealthReport>),
+    /// From a group's leader to the root group's: `member`'s replica differs from the others. It is
+    /// repeated for as long as that holds.
+    #[doc(hidden)]
+    ReplicaDiffers { member: NodeId },
 }
 
 // Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
@@ -133,6 +137,7 @@ wire_table! {
         19 => ResentChange { id: Nested, stamp: Varint, change: ByteString },
             since ClusterVersion::V5;
         20 => Health(report: Boxed<Nested>), since ClusterVersion::V5;
+        21 => ReplicaDiffers { member: Varint }, since ClusterVersion::V5;
         verbatim Extension, since ClusterVersion::V1;
     }
 }

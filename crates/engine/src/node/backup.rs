@@ -5,21 +5,30 @@ use super::{Config, Group, Node, StartError, identity};
 use crate::boot::force_new_cluster::{Tail, stand_alone_after};
 use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
+use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::effects::jobs::ApplyWorkerJob;
 use crate::io::{Disk, Entropy, OsDisk, TaskKind, biased_select, tokio_backend::OsEntropy};
-use crate::managed::backup::{BackupError, BackupWriter, Backups, PinJob, Pinned, restore};
-use crate::managed::{MachineType, RequestError};
-use crate::types::{ClusterId, Incarnation, NodeId};
+use crate::managed::backup::{BackupError, BackupWriter, Backups, Pinned, restore};
+use crate::managed::{GroupStatus, MachineType, RECOVERY_GAP, RequestError};
+use crate::types::callback::Callback;
+use crate::types::{ClusterId, GroupId, Incarnation, LogIndex, NodeId};
 use crate::{Error, StateMachine};
 use serde::{Serialize, de::DeserializeOwned};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The log indexes that a forced new cluster skips. The lost members may have used some of them, and a
-/// stream that is resumed from there must find its commands gone instead of others in their place.
-const RECOVERY_GAP: u64 = 1 << 40;
+/// The groups that a backup is to have.
+enum Selection {
+    All,
+    /// Those that this member can serve.
+    Hosted,
+    Named(Vec<String>),
+    /// Only this member's replica of one group, whether or not that has a quorum.
+    Replica(GroupId),
+}
 
 impl<M> Node<M>
 where
@@ -31,33 +40,25 @@ where
     /// The file is replaced atomically. If this member lacks a replica of a group, the call fails
     /// with [`BackupError::Incomplete`].
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
-        self.save(path.as_ref().into(), true).await.map(drop)
+        self.root.save(path.as_ref().into(), Selection::All).await.map(drop)
     }
 
-    /// Like [`backup`](Self::backup), but saves only the groups that this member has a replica of.
-    /// Returns the names of the others, which a restore must find in other members' files.
+    /// Like [`backup`](Self::backup), but leaves out the named groups that this member cannot serve: those
+    /// on other members or without a quorum, and those whose replica has failed or differs. Returns their
+    /// names. A restore must find them in other members' files.
     pub async fn backup_hosted(&self, path: impl AsRef<Path>) -> Result<Vec<String>, BackupError> {
-        self.save(path.as_ref().into(), false).await
+        self.root.save(path.as_ref().into(), Selection::Hosted).await
     }
 
-    /// Runs the backup on a thread of its own, because it waits for the disk.
-    async fn save(&self, path: PathBuf, needs_all: bool) -> Result<Vec<String>, BackupError> {
-        let status = self.status().await.map_err(|error| self.root.failed(error))?;
-        if let Some(group) = status.groups.into_iter().find(|group| group.diverged == [status.id]) {
-            return Err(BackupError::Request { group: group.name, error: RequestError::Diverged });
-        }
-
-        let root = self.root.clone();
-        let (mut sender, receiver) = oneshot::channel();
-        let task = async move {
-            let result = biased_select! {
-                () = sender.closed() => return,
-                result = root.save(&path, needs_all) => result,
-            };
-            drop(sender.send(result));
-        };
-        self.root.shared().io.tasks.spawn("backup", TaskKind::Dedicated, Box::pin(task));
-        receiver.await.unwrap_or_else(|_| Err(self.root.failed(Error::Stopped.into())))
+    /// Like [`backup`](Self::backup), but saves only the default group and the groups in `names`. Returns
+    /// the names of the others.
+    pub async fn backup_groups(
+        &self,
+        path: impl AsRef<Path>,
+        names: &[&str],
+    ) -> Result<Vec<String>, BackupError> {
+        let names = names.iter().map(ToString::to_string).collect();
+        self.root.save(path.as_ref().into(), Selection::Named(names)).await
     }
 
     /// Creates the data directory of one initial member of a new cluster, from the `files` of
@@ -69,7 +70,21 @@ where
     /// no member.
     pub fn restore(config: &Config, files: &[impl AsRef<Path>]) -> Result<(), BackupError> {
         let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
-        restore_member(MachineType::of::<M>(), config, &files)
+        let backups = Backups::open(&OsDisk, &files, &config.cluster_name)?;
+        restore_member(MachineType::of::<M>(), config, &backups)
+    }
+
+    /// Like [`restore`](Self::restore), but of the named groups it restores only those that the files have and
+    /// whose name `is_wanted`. Returns the names of the others.
+    pub fn restore_partial(
+        config: &Config,
+        files: &[impl AsRef<Path>],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>, BackupError> {
+        let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
+        let backups = Backups::open_partial(&OsDisk, &files, &config.cluster_name, is_wanted)?;
+        restore_member(MachineType::of::<M>(), config, &backups)?;
+        Ok(backups.missing().to_vec())
     }
 
     /// Makes a stopped member the only member of its cluster, after the others are lost for good.
@@ -87,11 +102,10 @@ where
 fn restore_member(
     machine_type: &'static MachineType,
     config: &Config,
-    files: &[&Path],
+    backups: &Backups,
 ) -> Result<(), BackupError> {
     let urls = config.check().map_err(BackupError::Config)?;
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    let backups = Backups::open(&*disk, files, &config.cluster_name)?;
     let token = format!("{}/{}", identity::token(config), backups.identity());
     let members: Vec<_> = urls.peers.iter().map(|url| identity::member_at(url, &token)).collect();
     let Some(own) = urls.peers.iter().position(|url| *url == urls.own) else {
@@ -101,7 +115,7 @@ fn restore_member(
     let core = offline_core(cluster, members[own].id);
     let boot =
         config.boot_config(machine_type, core, Bootstrap::New { members, groups: Vec::new() });
-    restore(&disk, &boot, &backups, || identity::write_name(&*disk, config, cluster))
+    restore(&disk, &boot, backups, || identity::write_name(&*disk, config, cluster))
 }
 
 fn force_new_cluster(
@@ -126,35 +140,68 @@ fn offline_core(cluster: ClusterId, node: NodeId) -> CoreConfig {
 }
 
 impl<M: StateMachine> Group<M> {
+    /// Saves this member's replica to the file `path`, for [`Node::import_group`]. The group needs no
+    /// quorum, so the file lacks the commands that this replica has not applied.
+    pub async fn export(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
+        self.root().save(path.as_ref().into(), Selection::Replica(self.id())).await.map(drop)
+    }
+
     fn failed(&self, error: RequestError) -> BackupError {
         BackupError::Request { group: self.name().to_string(), error }
     }
 
-    /// Saves a backup through the handle of the root group. Returns the groups that it lacks.
-    async fn save(&self, path: &Path, needs_all: bool) -> Result<Vec<String>, BackupError> {
-        self.barrier().await.map_err(|error| self.failed(error))?;
-        let shared = self.shared();
+    /// Saves a backup through the handle of the root group, and returns the groups that it lacks. That runs
+    /// on a thread of its own, because it waits for the disk.
+    async fn save(&self, path: PathBuf, selection: Selection) -> Result<Vec<String>, BackupError> {
+        let root = self.clone();
+        let (mut sender, receiver) = oneshot::channel();
+        let task = async move {
+            let result = biased_select! {
+                () = sender.closed() => return,
+                result = root.write_backup(&path, &selection) => result,
+            };
+            drop(sender.send(result));
+        };
+        self.shared().io.tasks.spawn("backup", TaskKind::Dedicated, Box::pin(task));
+        receiver.await.unwrap_or_else(|_| Err(self.failed(Error::Stopped.into())))
+    }
+
+    async fn write_backup(
+        &self,
+        path: &Path,
+        selection: &Selection,
+    ) -> Result<Vec<String>, BackupError> {
+        let needs_quorum = !matches!(selection, Selection::Replica(_));
+        if needs_quorum {
+            self.barrier().await.map_err(|error| self.failed(error))?;
+        }
+        let diverged = self.diverged_groups().await.map_err(|error| self.failed(error))?;
         let root = self.member.cluster_state();
+        let (groups, mut missing) = self.select(&root, selection)?;
 
-        let mut hosted = Vec::new();
-        let mut missing = Vec::new();
-        for (id, entry) in &root.catalogue.groups {
-            if is_home(entry, shared.node) {
-                hosted.push(self.sibling(*id, &entry.keyspace.name));
-            } else {
-                missing.push(entry.keyspace.name.clone());
-            }
-        }
-        if needs_all && !missing.is_empty() {
-            return Err(BackupError::Incomplete { groups: missing });
-        }
-
+        let shared = self.shared();
         let disk = shared.io.disk.clone();
         let nonce = shared.io.entropy.u64();
         let cluster = (shared.cluster, self.member.cluster_name.as_str());
         let mut writer = BackupWriter::create(disk, path, nonce, cluster, &root)?;
-        for group in hosted.iter().chain([self]) {
-            let added = writer.add(group.pin().await.map_err(|error| group.failed(error))?);
+
+        for group in groups {
+            let may_skip = matches!(selection, Selection::Hosted) && group.id() != GroupId::ROOT;
+            let pinned = match diverged.contains(&group.id()) {
+                true => Err(RequestError::Diverged),
+                false => group.pin(needs_quorum).await,
+            };
+            let pinned = match pinned {
+                Ok(pinned) => pinned,
+                Err(error) if may_skip && !shared.is_stopping() => {
+                    tracing::warn!(group = group.name(), %error, "leaving a group out of a backup");
+                    missing.push(group.name().to_string());
+                    continue;
+                }
+                Err(error) => return Err(group.failed(error)),
+            };
+
+            let added = writer.add(pinned, self.machine_type);
             if added.as_ref().is_err_and(|error| error.is_damaged_page()) {
                 shared.read_failed(added.expect_err("it was just checked"));
                 return Err(group.failed(Error::Damaged.into()));
@@ -165,17 +212,70 @@ impl<M: StateMachine> Group<M> {
         Ok(missing)
     }
 
-    async fn pin(&self) -> Result<Pinned, RequestError> {
-        self.barrier().await?;
+    /// Asks the core, which learns a tick before `check_usable` that a replica differs.
+    async fn diverged_groups(&self) -> Result<BTreeSet<GroupId>, RequestError> {
+        let (groups, _) = self.group_statuses().await?;
+        let differs = |group: &&GroupStatus| group.diverged == [self.shared().node];
+        Ok(groups.iter().filter(differs).map(|group| group.id).collect())
+    }
+
+    /// Returns the groups to save, with the root group last, and the names of the others.
+    fn select(
+        &self,
+        root: &ClusterState,
+        selection: &Selection,
+    ) -> Result<(Vec<Group<M>>, Vec<String>), BackupError> {
+        if let Selection::Replica(id) = selection {
+            return Ok((vec![self.sibling(*id, &root.catalogue.name_of(*id))], Vec::new()));
+        }
+        if let Selection::Named(names) = selection
+            && let Some(name) = names.iter().find(|name| root.catalogue.find(name).is_none())
+        {
+            let error = Error::GroupNotFound.into();
+            return Err(BackupError::Request { group: name.clone(), error });
+        }
+
+        let mut selected = Vec::new();
+        let mut missing = Vec::new();
+        for (id, entry) in &root.catalogue.groups {
+            let name = &entry.keyspace.name;
+            let is_selected = match selection {
+                Selection::Named(names) => names.contains(name),
+                _ => is_home(entry, self.shared().node),
+            };
+            if is_selected {
+                selected.push(self.sibling(*id, name));
+            } else {
+                missing.push(name.clone());
+            }
+        }
+        if matches!(selection, Selection::All) && !missing.is_empty() {
+            return Err(BackupError::Incomplete { groups: missing });
+        }
+
+        selected.push(self.clone());
+        Ok((selected, missing))
+    }
+
+    async fn pin(&self, needs_quorum: bool) -> Result<Pinned, RequestError> {
+        self.check_hosted()?;
+        self.check_usable()?;
+        if needs_quorum {
+            self.barrier().await?;
+        }
+
         let (sender, receiver) = oneshot::channel();
-        let job = PinJob(self.id(), Box::new(|pinned| drop(sender.send(pinned))));
-        self.shared().state.send(ApplyWorkerJob::Extension(Box::new(job)));
+        let callback = Callback::new(|pinned| drop(sender.send(pinned)));
+        self.shared().state.send(ApplyWorkerJob::PinForBackup(self.id(), callback));
         let pinned = biased_select! {
             pinned = receiver => pinned.ok().flatten(),
             () = self.shared().stopping() => None,
         };
+
         // The replica may have been replaced by an empty one since the barrier.
         self.check_hosted()?;
-        Ok(pinned.ok_or(Error::Damaged)?)
+        self.check_usable()?;
+        let pinned = pinned.filter(|it| it.pin.meta.index > LogIndex::ZERO);
+        Ok(Pinned(pinned.ok_or(Error::Damaged)?))
     }
 }

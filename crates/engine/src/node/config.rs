@@ -4,6 +4,7 @@ use super::{Connections, StartError};
 use crate::Context;
 use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
+use crate::io::descriptors;
 use crate::managed::{MachineType, Managed, Settings};
 use crate::tls::TlsContext;
 use crate::types::{Url, limits};
@@ -23,6 +24,9 @@ const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// How long a peer must have been connected, in election timeouts, before the checks on membership
 /// changes count it as healthy.
 const HEALTHY_ELECTIONS: u64 = 5;
+
+/// SQLite needs five for two connections. The rest is for sockets, snapshots and the engine's files.
+const DESCRIPTORS_PER_STORE: usize = 10;
 
 /// The settings of one member. Create them with [`Config::new`], then change any field.
 #[derive(Clone, Debug)]
@@ -89,6 +93,10 @@ pub struct Config {
     /// which means a quarter of the cores, but 2 to 8. For a [`StoreMachine`](crate::StoreMachine) it means
     /// 8, and up to three quarters of them sync stores at once.
     pub apply_threads: usize,
+    /// How many named groups of a [`StoreMachine`](crate::StoreMachine) may have their store open. Beyond
+    /// that, the stores that have been idle for longest are closed. Default: 0, which means a tenth of the
+    /// process's limit on file descriptors.
+    pub open_stores_max: usize,
     /// Has no effect, because one thread runs Raft for all groups.
     pub raft_threads: usize,
     /// Values for the state machines, such as handles and settings, which they get in
@@ -152,6 +160,7 @@ impl Config {
             tls: None,
             connections: None,
             sync_interval: Duration::from_secs(1),
+            open_stores_max: 0,
             log_retention: Duration::from_secs(600),
             log_retention_bytes: 1 << 20,
             heartbeat_interval: Duration::from_millis(100),
@@ -314,6 +323,10 @@ impl Config {
 
         let mut boot = BootConfig::<Managed>::new(&self.data_dir, core, bootstrap);
         boot.extension = Settings::new(machine_type, self.context.clone());
+        boot.extension.open_stores_max = match self.open_stores_max {
+            0 => (descriptors::limit() / DESCRIPTORS_PER_STORE).max(1),
+            count => count,
+        };
         boot.store.cache_bytes = self.cache_bytes;
         boot.checkpoint.buffer_bytes = limits::buffer_bytes(self.cache_bytes);
         boot.checkpoint.fold_ms = ms(self.evict_after);

@@ -157,7 +157,8 @@ pub enum ExitError {
     /// The cluster is at an application version that this binary does not support.
     #[error(transparent)]
     Version(VersionError),
-    /// The disk failed, a file is damaged, or the state machine returned an error.
+    /// The disk failed, a file is damaged, or the state machine returned an error. In the last case, this is
+    /// a [`StorageError::Application`] with a [`ReplicaFailure`](crate::ReplicaFailure).
     #[error("storage failure: {0}")]
     Storage(Arc<StorageError>),
 }

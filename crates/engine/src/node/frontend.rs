@@ -1,9 +1,9 @@
 //! The runtime's `Frontend` for a `Node`. It logs, counts, wakes the tasks that wait for changes, and
 //! gives the core the wall clock.
 
+use super::counters::Counters;
 use super::diverged::DivergedGroups;
 use super::log::Log;
-use super::metrics::Counters;
 use crate::GroupId;
 use crate::effects::action::Action;
 use crate::io::Clock;

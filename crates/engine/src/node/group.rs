@@ -1,5 +1,6 @@
 //! Writes, reads and leadership of one Raft group.
 
+mod recovery;
 pub(super) mod versions;
 pub(super) mod watch;
 
@@ -9,9 +10,10 @@ use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
 use crate::codec::proposal::{decode_serde, encode_serde};
 use crate::effects::action::{Action, Answer, AnswerOf, Token};
-use crate::io::Mono;
+use crate::io::{Mono, TaskKind};
 use crate::managed::{
-    AnyReply, Indexed, MachineType, Managed, Needs, Operation, RequestError, unordered_digest,
+    AnyReply, AnyView, Indexed, MachineType, Managed, Needs, Operation, RequestError,
+    unordered_digest,
 };
 use crate::node::group::watch::{Commands, Watch};
 use crate::runtime::shared::{Shared, lock};
@@ -25,6 +27,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// A handle to this member's replica of one group, from [`Node::group`](crate::Node::group).
 ///
@@ -35,7 +38,7 @@ pub struct Group<M: StateMachine> {
     id: GroupId,
     name: Arc<str>,
     // These need bounds on `M` that only `Node` has.
-    machine_type: &'static MachineType,
+    pub(super) machine_type: &'static MachineType,
     encode: fn(&M::Command) -> Option<Bytes>,
     decode: fn(&[u8]) -> Option<M::Command>,
     digest: fn(&M::Command) -> Option<u32>,
@@ -86,7 +89,7 @@ impl<M: StateMachine> Group<M> {
     ///
     /// The call may be retried freely: an unused session just expires.
     pub async fn open_session(&self, ttl: Duration) -> Result<SessionId, RequestError> {
-        self.check_matches()?;
+        self.check_usable()?;
         let id = SessionId(self.shared().io.entropy.u64());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.submit(Operation::OpenSession { id, ttl_ms }, 1).await.map(|_| id)
@@ -117,7 +120,7 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
         operation: impl FnOnce(Bytes) -> Operation,
     ) -> Result<M::Reply, RequestError> {
-        self.check_matches()?;
+        self.check_usable()?;
         let encoded = (self.encode)(&command).ok_or(Error::UndecodableCommand)?;
         let version = M::command_version(&command);
         drop(command);
@@ -156,17 +159,17 @@ impl<M: StateMachine> Group<M> {
 
     /// Like [`read`](Self::read), but the view also tells its log index, time and version.
     pub async fn read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
-        self.check_matches()?;
+        self.check_usable()?;
         if M::VERSION > 1 {
             Box::pin(self.settle_new_cluster()).await?;
         }
         self.barrier().await?;
-        let view = self.load().await?.view().typed::<M::View>();
+        let view = self.view().await?;
         if view.version() >= M::VERSION {
             return Ok(view);
         }
         Box::pin(self.migrate_from(view.version())).await?;
-        Ok(self.load().await?.view().typed())
+        self.view().await
     }
 
     /// Returns a view of this member's applied state, which may lack any number of recent commands.
@@ -180,9 +183,59 @@ impl<M: StateMachine> Group<M> {
 
     /// Like [`stale_read`](Self::stale_read), but the view also tells its log index, time and version.
     pub async fn stale_read_indexed(&self) -> Result<Indexed<M::View>, RequestError> {
-        self.check_matches()?;
+        self.check_usable()?;
         self.wait_current().await?;
-        Ok(self.load().await?.view().typed())
+        self.view().await
+    }
+
+    /// Returns a view of the published state, and opens the replica's store if that is closed.
+    async fn view(&self) -> Result<Indexed<M::View>, RequestError> {
+        let published = self.load().await?.view();
+        self.check_works()?;
+        match published.typed() {
+            Some(view) => Ok(view),
+            // Boxed, so that this rare path does not enlarge the future of every read.
+            None => Box::pin(self.open_view()).await,
+        }
+    }
+
+    /// Waits while there is no state to open, until it is replaced or the core has learned of its failure.
+    async fn open_view(&self) -> Result<Indexed<M::View>, RequestError> {
+        let mut backoff = self.backoff();
+        loop {
+            let published = self.load().await?.view();
+            self.check_works()?;
+
+            let view = if published.is_closable() {
+                self.open_store(published).await?
+            } else {
+                published.typed()
+            };
+
+            match view {
+                Some(view) => return Ok(view),
+                None if backoff.wait().await? => {}
+                None => return Err(Error::Damaged.into()),
+            }
+        }
+    }
+
+    /// Opens a closed store on a thread of its own, because that waits for the disk.
+    async fn open_store(
+        &self,
+        published: Indexed<AnyView>,
+    ) -> Result<Option<Indexed<M::View>>, RequestError> {
+        let turn = self.member.opening.clone().acquire_owned().await;
+        let (sender, receiver) = oneshot::channel();
+        let task = async move {
+            drop(sender.send(published.open()));
+            drop(turn);
+        };
+        self.shared().io.tasks.spawn("open", TaskKind::Dedicated, Box::pin(task));
+
+        let opened = receiver.await.map_err(|_| Error::TooManyRequests)?;
+        let group = self.name.to_string();
+        opened.map_err(|error| RequestError::StoreUnavailable { group, cause: error.to_string() })
     }
 
     /// Starts watching for changes of this replica's state or leader. Create the watch before the read
@@ -226,6 +279,11 @@ impl<M: StateMachine> Group<M> {
             return Ok(());
         }
         self.request(|token| Action::Read { group: self.id, token }).await.map(drop)
+    }
+
+    /// Like `barrier`, for a group that serves no clients yet.
+    pub(super) async fn barrier_while_loading(&self) -> Result<(), RequestError> {
+        self.request(|token| Action::ReadInAnyPhase { group: self.id, token }).await.map(drop)
     }
 
     /// Waits until this replica has caught up, so that it cannot return an older state than this
@@ -284,6 +342,7 @@ impl<M: StateMachine> Group<M> {
             RequestError::Engine(Error::GroupElsewhere) => {
                 self.not_hosted(&self.member.cluster_state())
             }
+            RequestError::Engine(error) => self.explain(error),
             error => error,
         })
     }
@@ -303,14 +362,6 @@ impl<M: StateMachine> Group<M> {
             Some(_) => Err(self.not_hosted(&state)),
             None => Err(Error::GroupNotFound.into()),
         }
-    }
-
-    /// Fails if this replica is known to differ from the majority's.
-    fn check_matches(&self) -> Result<(), RequestError> {
-        if !self.shared().frontend.diverged.contains(self.id) {
-            return Ok(());
-        }
-        self.check_hosted().and(Err(RequestError::Diverged))
     }
 
     fn not_hosted(&self, state: &ClusterState) -> RequestError {

@@ -15,9 +15,9 @@ use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::effects::action::Action;
 use crate::io::tasks::Threads;
-use crate::io::threads::abort_on_panic;
+use crate::io::threads::{abort_on_panic, run_briefly};
 use crate::io::{Io, TaskKind, biased_select, tokio_backend};
-use crate::managed::{MachineType, VersionError};
+use crate::managed::{MachineType, Patience, VersionError};
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::runtime::startup::Decision;
 use crate::runtime::tasks::Running;
@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify, oneshot};
+use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
 
 /// The default number of apply threads for stores of the application's own, which wait for the disk.
 const STORE_THREADS: usize = 8;
@@ -51,6 +51,8 @@ pub(super) struct Handle {
     pub is_settled: AtomicBool,
     /// Held while that version is being chosen.
     pub settling: Mutex<()>,
+    /// Limits the readers that open a closed store, because each needs a thread.
+    pub opening: Arc<Semaphore>,
     signals: Arc<Signals>,
 }
 
@@ -86,6 +88,7 @@ impl Handle {
             has_services: false.into(),
             is_settled: false.into(),
             settling: Mutex::new(()),
+            opening: Arc::new(Semaphore::new(STORE_THREADS)),
             signals,
         }
     }
@@ -114,7 +117,8 @@ impl Handle {
         Box::pin(async move {
             let wal = WalOptions { segment_bytes, ..WalOptions::default() };
             let urls = config.validate()?;
-            let running = open(machine_type, io.clone(), &config, &urls, wal).await?;
+            let running =
+                open(machine_type, io.clone(), &config, &urls, wal, Patience::default()).await?;
             let shared = running.shared.clone();
             let signals = Arc::new(Signals::default());
             let handle = Handle::new(shared, &config, signals.clone());
@@ -188,7 +192,7 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
             net,
             ..tokio_backend::io_with_threads(runtime.handle().clone(), Threads { apply })
         };
-        open(machine_type, io, config, &urls, WalOptions::default()).await
+        open(machine_type, io, config, &urls, WalOptions::default(), Patience(run_briefly)).await
     };
     let running = match runtime.block_on(opening) {
         Ok(running) => running,
@@ -217,6 +221,7 @@ async fn open(
     config: &Config,
     urls: &Urls,
     wal: WalOptions,
+    patience: Patience,
 ) -> Result<Running<NodeFrontend>, StartError> {
     if let Some(connections) = config.connections.clone() {
         io.net = Arc::new(connections);
@@ -234,6 +239,7 @@ async fn open(
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
     let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
+    boot.extension.patience = patience;
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
     let diverged =
         DivergedGroups::load(&*io.disk, &config.data_dir).map_err(boot::BootError::from)?;

@@ -7,11 +7,13 @@
 mod backup;
 mod config;
 mod connections;
+mod counters;
 mod diverged;
 mod error;
 mod frontend;
 mod group;
 mod identity;
+mod import;
 mod lifecycle;
 mod log;
 mod membership;
@@ -27,10 +29,12 @@ pub use group::Group;
 pub use status::{Damage, Status};
 
 use crate::effects::action::{Action, AnswerOf};
+use crate::io::biased_select;
 use crate::managed::{MachineType, Request};
+use crate::runtime::shared::ExitReason;
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{ClusterCommand, ClusterId, Member};
-use crate::{Error, GroupId, NodeId, RequestError, StateMachine};
+use crate::{Error, GroupId, NodeId, RequestError, StateMachine, StorageError};
 use lifecycle::Handle;
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt;
@@ -59,8 +63,8 @@ where
     ///
     /// # Panics
     ///
-    /// Panics if [`StateMachine::open`] panics during the start. A later panic in the state machine
-    /// aborts the process.
+    /// Panics if [`StateMachine::open`] panics for the default group during the start. A later panic in
+    /// that group aborts the process.
     pub async fn start(config: Config) -> Result<Node<M>, StartError> {
         let member = Arc::new(Handle::start(MachineType::of::<M>(), config).await?);
         Ok(Node { root: Group::root_of(member) })
@@ -181,16 +185,29 @@ where
     }
 
     /// Shuts the member down gracefully: transfers its leaderships, fails pending requests, and
-    /// writes a checkpoint. Then returns what [`exited`](Self::exited) returns.
+    /// writes a checkpoint. Then returns what [`stopped`](Self::stopped) returns.
     pub async fn shutdown(&self) -> Result<(), ExitError> {
         self.root.member.stop();
-        self.exited().await
+        self.stopped().await
     }
 
     /// Waits until the member has stopped and released its port and data directory. Returns `Ok`
     /// after a graceful shutdown, and otherwise the reason why the member stopped by itself.
-    pub async fn exited(&self) -> Result<(), ExitError> {
+    pub async fn stopped(&self) -> Result<(), ExitError> {
         self.root.member.exited().await
+    }
+
+    /// Like [`stopped`](Self::stopped), but also stops the member if the state machine of a named group
+    /// returns an error or panics. A program that is to keep serving its other groups calls `stopped`.
+    pub async fn exited(&self) -> Result<(), ExitError> {
+        let shared = self.root.shared();
+        biased_select! {
+            exit = self.stopped() => return exit,
+            failure = shared.failed.first_error() => {
+                shared.end(ExitReason::Storage(StorageError::application(failure)));
+            },
+        }
+        self.stopped().await
     }
 
     async fn find_group(&self, name: &str) -> Result<GroupId, RequestError> {

@@ -1,6 +1,6 @@
 //! A member's state, for operators.
 
-use super::Node;
+use super::{Group, Node};
 use crate::effects::action::{Action, AnswerOf};
 use crate::io::file_sizes;
 use crate::io::threads::run_blocking;
@@ -53,6 +53,20 @@ pub struct Damage {
     pub repaired: u64,
 }
 
+impl<M: StateMachine> Group<M> {
+    /// Returns the state of this member's replicas, and the offsets of the members' clocks.
+    pub(super) async fn group_statuses(
+        &self,
+    ) -> Result<(Vec<GroupStatus>, BTreeMap<NodeId, i64>), RequestError> {
+        let ask = |token| Action::Extension(Request::Status { token });
+        let AnswerOf::Extension(Answer::Status(groups, offsets_ms)) = self.request(ask).await?
+        else {
+            unreachable!("a request for the status has one answer")
+        };
+        Ok((groups, offsets_ms))
+    }
+}
+
 impl<M> Node<M>
 where
     M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
@@ -61,12 +75,7 @@ where
     /// groups.
     pub async fn status(&self) -> Result<Status, RequestError> {
         let shared = self.root.shared();
-        let ask = |token| Action::Extension(Request::Status { token });
-        let AnswerOf::Extension(Answer::Status(mut groups, clock_offsets_ms)) =
-            self.root.request(ask).await?
-        else {
-            unreachable!("a request for the status has one answer")
-        };
+        let (mut groups, clock_offsets_ms) = self.root.group_statuses().await?;
 
         if let Some(stores) = self.root.member.stores.clone() {
             let sizes = run_blocking("sizes", move || store_sizes(&stores)).await;

@@ -1,6 +1,6 @@
 //! What a member reports about damage and its repair.
 
-use crate::types::{GroupId, LogIndex, NodeId};
+use crate::types::{GroupId, LogIndex, NodeId, ReplicaFailure};
 use std::fmt;
 use std::path::PathBuf;
 
@@ -100,6 +100,10 @@ pub enum RepairEvent {
     Quarantined(GroupId),
     /// The member has resumed applying the group's entries after a repair.
     Released(GroupId),
+    /// The member has stopped its replica, because of the state machine.
+    ReplicaFailed(GroupId, ReplicaFailure),
+    /// That replica works again, or has left the member.
+    FailureEnded(GroupId),
     /// The group's state is being replaced with a snapshot from this peer.
     Resyncing(GroupId, NodeId),
     /// The named part of the store file, which all groups share (such as the free-space map), was
@@ -126,6 +130,7 @@ impl RepairEvent {
             LogRepaired(group) | StillDamaged(group) | Quarantined(group) | Released(group) => {
                 Some(group)
             }
+            ReplicaFailed(group, _) | FailureEnded(group) => Some(group),
             TailDiscarded(group, _) | Resyncing(group, _) => Some(group),
             PageDamaged(group, _) | PageRepaired(group, _) => Some(group),
             Status(_) | StructureRebuilt(_) | SegmentRetired(_) | Scrubbed(_) => None,
@@ -137,6 +142,8 @@ impl RepairEvent {
     pub fn level(&self) -> tracing::Level {
         use RepairEvent::*;
         match self {
+            ReplicaFailed(..) => tracing::Level::ERROR,
+            FailureEnded(_) => tracing::Level::INFO,
             EntryMissing { .. } | StillDamaged(_) | FileDeleted(_) | PeerOutdated(_) => {
                 tracing::Level::ERROR
             }
@@ -163,6 +170,8 @@ impl RepairEvent {
             StillDamaged(_) => "store-still-damaged",
             Quarantined(_) => "quarantined",
             Released(_) => "quarantine-ended",
+            ReplicaFailed(..) => "replica-failed",
+            FailureEnded(_) => "failure-ended",
             Resyncing(..) => "resyncing",
             StructureRebuilt(_) => "structure-rebuilt",
             SegmentRetired(_) => "segment-retired",
@@ -241,6 +250,12 @@ impl fmt::Display for RepairEvent {
                 )
             }
             Released(_) => write!(f, "resumed applying entries after a repair"),
+            ReplicaFailed(_, failure) => {
+                write!(f, "{failure}. The member keeps serving its other groups")
+            }
+            FailureEnded(_) => {
+                write!(f, "the failed replica has resumed, or was replaced or removed")
+            }
             Resyncing(_, from) => {
                 write!(f, "replacing the damaged replica with a snapshot from member {from}")
             }

@@ -1,8 +1,10 @@
 //! What the core asks the workers to do about damage, and what they report back.
 
+use crate::apply::records::RecordStream;
 use crate::multiraft::repair_message::{EntryRequest, RangeFetch, RangeOffer};
 use crate::multiraft::wire::NodeMessage;
-use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
+use crate::types::callback::Callback;
+use crate::types::{Entry, GroupId, LogIndex, NodeId, ReplicaFailure, Term};
 use bytes::Bytes;
 use quorate_storage::btree::{Examination, LostLeaf};
 use quorate_storage::io::DeletedFile;
@@ -82,6 +84,9 @@ pub enum ApplyRepairJob {
     /// Applies these entries again to a group that was reopened from its last checkpoint. The group
     /// had already applied them before a damaged page stopped it.
     Replay(GroupId, Vec<Entry>),
+    /// Stops a replica until a snapshot has replaced it.
+    #[doc(hidden)]
+    Discard(GroupId),
     /// Runs a checkpoint that includes this group, even if nothing has changed.
     Checkpoint(GroupId),
     /// Pins a snapshot for `RepairAction::RangesPinned`, if the group can offer its key ranges.
@@ -120,6 +125,17 @@ pub enum RepairAction {
         /// not, it needs a snapshot.
         can_reopen: bool,
     },
+    /// The group's state machine has failed, and the apply worker has stopped applying its entries.
+    #[doc(hidden)]
+    Failed(GroupId, ReplicaFailure),
+    /// Replaces the state of a group's only replica with `items`, at the log position `start`.
+    #[doc(hidden)]
+    Import {
+        group: GroupId,
+        start: (LogIndex, Term),
+        items: Box<RecordStream>,
+        outcome: Callback<Result<(), String>>,
+    },
     /// A group was reopened from its last checkpoint after a repair, and must apply the entries
     /// `from..=to` again.
     ReplayWanted {
@@ -135,7 +151,7 @@ pub enum RepairAction {
     /// The result of `ApplyRepairJob::PinRanges`.
     #[doc(hidden)]
     RangesPinned(Box<RangeOffer>),
-    /// The result of a `StoreRepairJob::ReadRange` that this member has asked of itself.
+    /// A chunk of a snapshot that this member has asked of itself.
     #[doc(hidden)]
     RangeRead(Box<NodeMessage>),
     /// Makes the scrubber start reading the store and the WAL now. The value is a request number,

@@ -65,6 +65,7 @@ impl HistoryFiles {
     }
 
     pub fn save_divergence(&self) -> Result<(), StorageError> {
+        let _only_writer = lock(&self.beside_store);
         self.diverged.write(&*self.disk, "")
     }
 

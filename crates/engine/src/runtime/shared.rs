@@ -3,6 +3,7 @@
 //! Each item is either a queue that one task drains, or a small value that one task publishes and
 //! many read. Locks are held only briefly. This module makes no decisions.
 
+mod failures;
 pub mod peers;
 mod repair;
 pub mod slots;
@@ -153,6 +154,7 @@ pub struct Shared<F: Frontend> {
     pub(super) slots: Slots<F>,
     pub(super) readiness: Readiness,
     pub(super) repairs: Repairs,
+    pub(crate) failed: failures::FailedReplicas,
     pub(super) disk_stalls: DiskStalls,
     verdicts: Mutex<Verdicts>,
     /// Whether `verdicts` says anything. It spares the requests of a healthy cluster that lock.
@@ -201,6 +203,7 @@ impl<F: Frontend> Shared<F> {
             slots: Slots::default(),
             readiness: Readiness::default(),
             repairs: Repairs::default(),
+            failed: Default::default(),
             disk_stalls: DiskStalls::default(),
             verdicts: Mutex::default(),
             has_verdicts: AtomicBool::new(false),

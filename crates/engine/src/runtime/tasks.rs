@@ -36,7 +36,7 @@ use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::workers::apply::ApplyWorkerJob;
-use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
+use crate::workers::store::{LentTransfer, StoreJob, StoreStep, StoreWorker};
 use apply_threads::IdleThreads;
 use futures_util::future::select_all;
 use quorate_raft::Note;
@@ -131,7 +131,7 @@ pub fn spawn<F: Frontend>(
     let (appliers, inline) = apply_threads::spawn(&router, state);
     let mut tasks = core_task::spawn(&router, core, log, inline, log_ends.clone());
     tasks.extend(appliers);
-    let store = StoreTask { router: router.clone(), worker: store };
+    let store = StoreTask { router: router.clone(), worker: store, returned: Arc::default() };
     tasks.push(spawner.spawn("store", TaskKind::Dedicated, Box::pin(store.run())));
     tasks.extend(F::spawn_tasks(&shared));
     tasks.push(spawner.spawn(
@@ -283,6 +283,20 @@ impl<F: Frontend> Router<F> {
 struct StoreTask<F: Frontend> {
     router: Router<F>,
     worker: StoreWorker,
+    /// The steps of transfers that other threads have run.
+    returned: Arc<Mailbox<LentTransfer>>,
+}
+
+/// Gives a transfer back when its thread has ended. If that could not be started, the step is tried again.
+struct Borrowed {
+    transfer: Option<LentTransfer>,
+    returned: Arc<Mailbox<LentTransfer>>,
+}
+
+impl Drop for Borrowed {
+    fn drop(&mut self) {
+        self.returned.send(self.transfer.take().expect("it is dropped once"));
+    }
 }
 
 impl<F: Frontend> StoreTask<F> {
@@ -296,7 +310,24 @@ impl<F: Frontend> StoreTask<F> {
         }
     }
 
+    fn run_on_another_thread(&self, transfer: LentTransfer) {
+        let mut borrowed = Borrowed { transfer: Some(transfer), returned: self.returned.clone() };
+        let router = self.router.clone();
+        let task = async move {
+            match borrowed.transfer.as_mut().expect("it is still lent").run() {
+                Ok(effects) => router.execute_all(effects),
+                Err(error) => router.shared.end(ExitReason::Storage(error)),
+            }
+            drop(borrowed);
+        };
+        self.router.shared.io.tasks.spawn("transfer", TaskKind::Dedicated, Box::pin(task));
+    }
+
     async fn step(&mut self) -> Result<(), StorageError> {
+        if let Some(transfer) = self.worker.lend() {
+            self.run_on_another_thread(transfer);
+            return Ok(());
+        }
         let shared = &self.router.shared;
 
         // The transfer of a Raft snapshot may wait for the application instead of the disk.
@@ -316,6 +347,7 @@ impl<F: Frontend> StoreTask<F> {
     async fn run_loop(&mut self) -> Result<(), StorageError> {
         let clock = self.router.shared.io.clock.clone();
         let mut inbox = Vec::new();
+        let mut returned = Vec::new();
         // `began` is when the running checkpoint started. `chunk_time` is the time spent writing it
         // since its last sync.
         let mut began = None;
@@ -330,10 +362,13 @@ impl<F: Frontend> StoreTask<F> {
             if self.router.store.is_empty() && self.worker.next().is_none() {
                 biased_select! {
                     () = self.router.store.filled() => {},
+                    () = self.returned.filled() => {},
                     () = clock.sleep_until(history_due) => {},
                 }
             }
 
+            self.returned.take(&mut returned);
+            returned.drain(..).for_each(|transfer| self.worker.take_back(transfer));
             self.worker.server.tick(now_ms(&*clock));
             self.router.store.take(&mut inbox);
             inbox.drain(..).for_each(|job| self.worker.add(job));

@@ -1,7 +1,9 @@
 //! The plain values that the engine's modules share. Their encodings are in [`crate::codec`].
 
+pub(crate) mod callback;
 mod command;
 mod error;
+pub(crate) mod failure;
 pub mod group;
 #[doc(hidden)]
 pub mod health;
@@ -16,6 +18,7 @@ pub mod version;
 
 pub use command::{AlarmKind, ClusterCommand, ClusterReply, Payload, Proposal, RequestId};
 pub use error::Error;
+pub use failure::ReplicaFailure;
 pub use group::{GroupInfo, Phase};
 pub use member::Member;
 pub use quorate_raft::types::{

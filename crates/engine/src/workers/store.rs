@@ -1,18 +1,22 @@
 //! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
 //! snapshots to followers, installing fetched ones, scrubbing, and repairing pages.
 
+mod transfers;
+
+pub(crate) use transfers::LentTransfer;
+
 use crate::StateMachine;
-use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
+use crate::apply::snapshots::{InstallStep, Installer, SnapshotServer};
 use crate::effects::action::Action;
 use crate::effects::effect::Effect;
 use crate::effects::jobs::ApplyWorkerJob;
 pub use crate::effects::jobs::StoreJob;
-use crate::extension::opener::TransferError;
-use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
+use crate::multiraft::wire::{NodeMessage, SnapshotFetch};
 use crate::repair::{RangeFetch, RepairAction, RepairMessage, StoreRepairJob};
-use crate::types::StorageError;
+use crate::types::{GroupId, NodeId, StorageError};
 use quorate_storage::btree::{CheckpointJob, Step, StoreScrub, StoreScrubStep};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use transfers::Route;
 
 /// The next step of the store worker.
 #[derive(Debug)]
@@ -30,6 +34,8 @@ pub struct StoreWorker {
     pub server: SnapshotServer,
     installer: Installer,
     jobs: VecDeque<StoreJob>,
+    /// The groups whose transfers have a step on another thread. Their next steps wait.
+    lent: BTreeSet<GroupId>,
     checkpoint: Option<Box<CheckpointJob>>,
     /// Whether the next step goes to the running checkpoint instead of a queued job. The two
     /// alternate, so that neither delays the other for long.
@@ -47,6 +53,7 @@ impl StoreWorker {
             server,
             installer,
             jobs,
+            lent: BTreeSet::new(),
             checkpoint,
             is_checkpoint_next: false,
             is_over: false,
@@ -62,6 +69,17 @@ impl StoreWorker {
                 self.checkpoint = Some(job);
             }
             StoreJob::Repair(StoreRepairJob::Examine) if self.will_examine() => {}
+            // A peer repeats its request for as long as the application hangs.
+            StoreJob::Serve { to, fetch } if self.lent.contains(&fetch.group) => {
+                let is_repeated = |job: &StoreJob| match job {
+                    StoreJob::Serve { to: peer, fetch: it } => {
+                        *peer == to && it.group == fetch.group
+                    }
+                    _ => false,
+                };
+                self.jobs.retain(|job| !is_repeated(job));
+                self.jobs.push_back(StoreJob::Serve { to, fetch });
+            }
             job => self.jobs.push_back(job),
         }
     }
@@ -98,18 +116,31 @@ impl StoreWorker {
 
     /// Returns the step that `step` would run, or `None` if there is nothing to do.
     pub fn next(&self) -> Option<StoreStep<'_>> {
-        match self.jobs.front() {
-            Some(job) if self.checkpoint.is_none() || !self.is_checkpoint_next => {
-                Some(StoreStep::Job(job))
-            }
-            _ => self.checkpoint.is_some().then_some(StoreStep::Checkpoint),
+        if self.is_checkpoint_turn() {
+            return Some(StoreStep::Checkpoint);
         }
+        self.next_job().map(|at| StoreStep::Job(&self.jobs[at]))
+    }
+
+    fn next_job(&self) -> Option<usize> {
+        self.jobs.iter().position(|job| match job {
+            StoreJob::Stop => self.lent.is_empty(),
+            job => job.transferred_group().is_none_or(|group| !self.lent.contains(&group)),
+        })
+    }
+
+    fn is_checkpoint_turn(&self) -> bool {
+        self.checkpoint.is_some() && (self.is_checkpoint_next || self.next_job().is_none())
+    }
+
+    fn node(&self) -> NodeId {
+        self.installer.store().identity().node
     }
 
     /// Runs one job or one bounded step of the checkpoint, and returns its effects.
     pub fn step<M: StateMachine>(&mut self) -> Result<Vec<Effect<M>>, StorageError> {
         // The steps of a checkpoint alternate with the other jobs.
-        let is_checkpoint = matches!(self.next(), Some(StoreStep::Checkpoint));
+        let is_checkpoint = self.is_checkpoint_turn();
         self.is_checkpoint_next = !is_checkpoint;
 
         let effect = if is_checkpoint {
@@ -122,7 +153,7 @@ impl StoreWorker {
                 }
             }
         } else {
-            match self.jobs.pop_front() {
+            match self.next_job().and_then(|at| self.jobs.remove(at)) {
                 None | Some(StoreJob::Checkpoint(_)) => None,
                 Some(StoreJob::Stop) => {
                     self.is_over = true;
@@ -136,27 +167,26 @@ impl StoreWorker {
                     self.server.offer_with(pin, Some(records));
                     None
                 }
-                Some(StoreJob::Serve { to, fetch }) => match self.server.serve_at(to, &fetch, None)
-                {
-                    Ok(message) => Some(Effect::SendChunk { to, message }),
-                    Err(error) => {
-                        let SnapshotFetch { group, id, meta_index, .. } = fetch;
-                        let cause = TransferError::cause(error)?;
-                        let failed = Action::TransferFailed { group, fetched: None, cause };
-                        let message = NodeMessage::SnapshotGone { group, id, meta_index };
-                        return Ok(vec![Effect::Core(failed), Effect::SendChunk { to, message }]);
-                    }
-                },
+                Some(StoreJob::Serve { to, fetch }) => {
+                    let route = Route { to, from: self.node() };
+                    let effects = transfers::serve(&mut self.server, route, &fetch)?;
+                    self.examine_new_damage();
+                    return Ok(effects);
+                }
                 Some(StoreJob::CleanUp) => self.installer.clean_up().map(|()| None)?,
                 Some(StoreJob::Install(step)) => self.install(step)?,
                 Some(StoreJob::Repair(job)) => self.repair(job)?,
             }
         };
 
+        self.examine_new_damage();
+        Ok(effect.into_iter().collect())
+    }
+
+    fn examine_new_damage(&mut self) {
         if self.installer.store().has_new_damage() {
             self.add(StoreJob::Repair(StoreRepairJob::Examine));
         }
-        Ok(effect.into_iter().collect())
     }
 
     fn repair<M: StateMachine>(
@@ -213,19 +243,6 @@ impl StoreWorker {
             return Ok(Some(Effect::Core(Action::SnapshotTooLarge { group, index })));
         }
 
-        let (InstallStep::Begin { group, .. }
-        | InstallStep::Chunk(SnapshotChunk { group, .. })
-        | InstallStep::Finish { group }
-        | InstallStep::Abort { group }) = step;
-        Ok(match self.installer.step(step) {
-            Ok(InstallOutcome::Nothing) => None,
-            Ok(InstallOutcome::Taken(taken)) => Some(Effect::Core(Action::ChunkInstalled(taken))),
-            Ok(InstallOutcome::Ready(ready)) => Some(Effect::State(ApplyWorkerJob::Install(ready))),
-            Err(error) => {
-                let fetched = Some(self.installer.index_of(group));
-                let cause = TransferError::cause(error)?;
-                Some(Effect::Core(Action::TransferFailed { group, fetched, cause }))
-            }
-        })
+        transfers::install(&mut self.installer, step)
     }
 }

@@ -11,6 +11,9 @@ pub mod proposals;
 pub mod scrub_schedule;
 pub mod transfers;
 
+use quorate_engine::types::NodeId;
+use std::collections::BTreeSet;
+
 /// The monitors of one process.
 #[derive(Default)]
 pub struct Monitors {
@@ -22,6 +25,8 @@ pub struct Monitors {
     pub announced_priority: Option<u8>,
     pub scrub: scrub_schedule::ScrubSchedule,
     pub transfers: transfers::Transfers,
+    /// The peers that this process has ever known to be impaired.
+    pub once_impaired: BTreeSet<NodeId>,
     /// The core's time at the end of its previous iteration.
     pub iteration_began_ms: u64,
     /// Whether the member led the root group at that time.

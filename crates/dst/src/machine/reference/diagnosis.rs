@@ -9,6 +9,7 @@ use crate::ensure;
 use crate::kit::difference::contrast;
 use crate::kit::invariants::{Checked, Violation};
 use crate::machine::instance::{Instance, Place};
+use crate::value::Value;
 use quorate_engine::StateMachine;
 use quorate_engine::managed::Operation;
 
@@ -67,6 +68,25 @@ impl Reference<'_> {
     /// nondeterministic `apply` or from an incomplete snapshot.
     pub(super) fn diagnose(&self, symptom: String) -> Violation {
         self.nondeterminism().unwrap_or_else(|| self.not_saved(symptom))
+    }
+
+    /// Checks the state that the last command's migration has given a replica which had just been opened.
+    /// That replica's state was right before, so no `sync` or `save` is to blame.
+    pub(super) fn check_migration(&self, migrated: &Value) -> Checked {
+        let step = self.last();
+        if *migrated == step.state {
+            return Ok(());
+        }
+
+        let detail = format!(
+            "group {}: `migrate` at index {} gives another state in a replica that has just been \
+             opened{}\n  It reads something that is not saved, such as a field that only `apply` or \
+             `advance` sets.",
+            self.group,
+            step.at.index,
+            contrast(("never reopened", &step.state), ("just opened", migrated))
+        );
+        Err(self.nondeterminism().unwrap_or(Violation { rule: "nondeterministic-apply", detail }))
     }
 
     pub(super) fn nondeterminism(&self) -> Option<Violation> {

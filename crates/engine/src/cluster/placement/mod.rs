@@ -26,7 +26,8 @@ use super::catalogue::{Catalogue, Verdict};
 use super::state::ClusterState;
 use crate::types::ClusterReply;
 use crate::types::placement::{Members, PlaceCommand, Placement, REPLICAS_MAX, Stage};
-use crate::types::{Error, GroupId, LogIndex, NodeId, StorageError, Term};
+use crate::types::version::ClusterVersion;
+use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, StorageError, Term};
 use plan::Planner;
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::Tree;
@@ -111,6 +112,9 @@ impl ClusterState {
         let is_possible = |copies| (1..=REPLICAS_MAX.min(staying.len() as u64)).contains(&copies);
 
         match command {
+            PlaceCommand::Want { group, copies: 0, .. } if self.may_spread(group) => {
+                self.spread(tree, group)
+            }
             PlaceCommand::Create { copies, .. } | PlaceCommand::Want { copies, .. }
                 if !is_possible(copies) =>
             {
@@ -178,6 +182,24 @@ impl ClusterState {
                 })
             }
         }
+    }
+
+    /// Returns whether the group is being imported, and has only ever had the replica that began that.
+    fn may_spread(&self, group: GroupId) -> bool {
+        let is_unmoved = |it: &Placement| it.moves == 0 && it.holders.len() == 1;
+        self.version >= ClusterVersion::V5
+            && self.catalogue.phase(group) == Phase::Loading
+            && self.catalogue.placement(group).is_some_and(is_unmoved)
+    }
+
+    /// Puts the group on every member. The others are not among its initial voters, so they start empty.
+    fn spread(&mut self, tree: &mut Tree, group: GroupId) -> Verdict<ClusterReply> {
+        let listed = self.catalogue.groups.get_mut(&group).expect("the group is placed");
+        Arc::make_mut(listed).placement = None;
+
+        let has_placed = self.catalogue.placements().next().is_some();
+        self.catalogue.has_placed = has_placed;
+        self.catalogue.store(tree, group).map(|()| Ok(ClusterReply::Done))
     }
 
     fn change_placement(

@@ -11,6 +11,7 @@ use crate::core::events::{self, Event};
 use crate::core::hash_check::Finding;
 use crate::core::{Core, target_conf};
 use crate::extension::CoreHooks;
+use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, GroupId};
 use std::sync::Arc;
 
@@ -55,6 +56,9 @@ impl<M: StateMachine> Core<M> {
         let entry = self.groups.get_mut(&batch.group)?;
         let state = &mut entry.state;
         state.applied = state.applied.max(batch.index);
+        if batch.replaced.is_some() {
+            entry.hashes.forget_own();
+        }
         entry.hashes.on_applied(
             state.applied,
             batch.state_hash,
@@ -140,15 +144,32 @@ impl<M: StateMachine> Core<M> {
     /// and raises CORRUPT on a mismatch.
     pub(super) fn compare_replicas(&mut self, group: GroupId) {
         let entry = self.groups.get_mut(&group).expect("this member hosts the group");
+        let has_failed = self.repair.failures.contains(group);
         if entry.leads() {
-            if let Some(finding) = entry.hashes.compare(&self.facts, &entry.state) {
+            if !has_failed && let Some(finding) = entry.hashes.compare(&self.facts, &entry.state) {
                 self.on_mismatch(group, finding);
             }
+            self.announce_wrong_replicas(group);
         } else if !self.fetches.contains(group)
-            && let Some(report) = entry.hashes.take_report(&self.facts, &entry.state)
+            && let Some(report) = entry.hashes.take_report(&self.facts, &entry.state, has_failed)
         {
             let leader = entry.state.leader();
             self.send(leader, report);
+        }
+    }
+
+    /// Tells the root group's leader, which decides on promotions and removals.
+    fn announce_wrong_replicas(&mut self, group: GroupId) {
+        let entry = self.groups.get_mut(&group).expect("this member hosts the group");
+        for member in entry.hashes.take_wrong(&self.facts, &entry.state) {
+            self.membership.note_differing(&self.facts, member);
+
+            let leader = self.state(GroupId::ROOT).leader();
+            let message = NodeMessage::ReplicaDiffers { member };
+            if leader != self.facts.node() {
+                self.decisions.send_if_supported(&self.facts, leader, message);
+                self.carry_out();
+            }
         }
     }
 

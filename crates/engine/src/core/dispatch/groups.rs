@@ -16,7 +16,7 @@ use crate::effects::jobs::{ApplyWorkerJob, WalJob};
 use crate::extension::CoreHooks;
 use crate::types::placement::Placement;
 use crate::types::transfer::TransferReason;
-use crate::types::{ConfState, GroupId, LogIndex, NodeId};
+use crate::types::{ConfState, Error, GroupId, LogIndex, NodeId};
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
 
@@ -90,10 +90,10 @@ impl<M: StateMachine> Core<M> {
         self.moves.forget(group);
         self.quiescence.forget(group);
         self.trimmer.forget(group);
-        self.repair.forget(group);
+        self.repair.forget(group, &mut self.decisions);
 
         // End whatever waits for the group.
-        self.fail_reads_and_transfers(group);
+        self.fail_reads_and_transfers(group, &Error::Stopped);
         self.groups.remove(&group);
         if self.fetches.abort(group, None, &mut self.decisions) {
             probe("raft/fetch-of-departed-group-aborted");
@@ -165,6 +165,10 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
+        if membership::promotes_empty_learner(&self.facts, group, &change) {
+            return;
+        }
+
         if let Some(successors) = membership::staying_voters(&self.facts, group) {
             self.leave_to(group, successors);
             if self.facts.replica(group).is_transferring_leadership() {
@@ -177,12 +181,22 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn lead_move(&mut self, group: GroupId, placement: &Placement) {
+        self.group_mut(group).hashes.keep_batches(placement.is_moving());
         if !placement.is_moving() {
             if self.moves.forget(group) {
                 self.leadership.transfers.queue_reviews([group]);
             }
             return;
         }
+
+        // The right replicas may have failed, and then have nothing to compare.
+        if self.extension.is_diverged(group) {
+            return;
+        }
+
+        let Group { state, hashes, .. } = &self.groups[&group];
+        let standing = |member, since| hashes.standing(&self.facts, member, since);
+        self.moves.compare_replicas(state, placement, standing);
 
         match self.moves.next_step(&self.facts, group, placement) {
             Some(MoveStep::Report(command)) => {

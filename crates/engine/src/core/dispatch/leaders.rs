@@ -10,7 +10,7 @@ use crate::multiraft::wire::Candidacy;
 use crate::types::health::Resource;
 use crate::types::transfer::TransferReason;
 use crate::types::version::ClusterVersion;
-use crate::types::{AlarmKind, GroupId, NodeId};
+use crate::types::{AlarmKind, Error, GroupId, NodeId};
 use quorate_raft::probes::probe;
 use quorate_raft::{Input, Role, quorum};
 
@@ -40,6 +40,12 @@ impl<M: StateMachine> Core<M> {
             }
             Some(reason) => return Some(Unfit::because(reason)),
             None => {}
+        }
+
+        // If every replica fails at the same entry, no other is better.
+        if let Some(failure) = self.repair.failures.get(group) {
+            let others = voters.filter(|id| hashes.has_applied(*id, failure.index));
+            return Some(Unfit::because(TransferReason::Damaged).in_favour_of(others));
         }
 
         // Without a majority now, an earlier finding can still tell which of two replicas is wrong.
@@ -367,7 +373,7 @@ impl<M: StateMachine> Core<M> {
 
         self.fail_requests(|_| true);
         for group in awake {
-            self.fail_reads_and_transfers(group);
+            self.fail_reads_and_transfers(group, &Error::Stopped);
         }
         self.shutdown.finish();
     }

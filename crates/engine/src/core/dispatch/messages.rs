@@ -73,6 +73,9 @@ impl<M: StateMachine> Core<M> {
                     entry.hashes.on_report(from, hashes);
                 }
             }
+            NodeMessage::ReplicaDiffers { member } => {
+                self.membership.note_differing(&self.facts, member)
+            }
             NodeMessage::Repair(message) => self.on_repair_message(from, *message),
             NodeMessage::Needed { group } => {
                 if let Some(entry) = self.groups.get(&group) {

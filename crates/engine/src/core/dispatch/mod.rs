@@ -4,6 +4,7 @@
 //! A part that is given `&mut self.decisions` must be followed by `carry_out`.
 
 mod applied;
+mod failures;
 mod groups;
 mod leaders;
 mod messages;
@@ -30,7 +31,7 @@ use super::shutdown::Shutdown;
 use super::{Core, GroupStart};
 use crate::StateMachine;
 use crate::cluster::state::ClusterState;
-use crate::effects::jobs::{ApplyWorkerJob, WalJob};
+use crate::effects::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use crate::extension::{ConfigOf, CoreHooks, JobOf};
 use crate::multiraft::output::BatchId;
 use crate::types::GroupId;
@@ -313,6 +314,9 @@ impl<M: StateMachine> Core<M> {
                 self.reply(token, Ok(AnswerOf::Upgrade(Box::new(self.upgrade_status()))));
             }
 
+            Decision::RequestChunk(to, fetch) if self.repair.imports.contains(fetch.group) => {
+                self.emit(Effect::Store(StoreJob::Serve { to, fetch }))
+            }
             Decision::RequestChunk(from, fetch) => {
                 self.repair.ranges.request_chunk(&self.facts, from, fetch, &mut self.decisions);
             }

@@ -22,6 +22,10 @@ impl<M: StateMachine> Core<M> {
             return self.reply(token, Err(error));
         }
 
+        if self.repair.failures.contains(group) {
+            return self.reply(token, Err(Error::Damaged));
+        }
+
         // The read could only time out. Failing now leaves the client time to try another member.
         if self.disk.is_left_behind(group) && !self.disk.blocks(&self.facts, self.state(group)) {
             return self.reply(token, Err(Error::Timeout));
@@ -107,9 +111,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Fails the reads and transfers of a group whose replica stops.
-    pub(super) fn fail_reads_and_transfers(&mut self, group: GroupId) {
+    pub(super) fn fail_reads_and_transfers(&mut self, group: GroupId, error: &Error) {
         for waiting in self.group_mut(group).reads.take_all() {
-            self.fail_read(group, waiting, Error::Stopped);
+            self.fail_read(group, waiting, error.clone());
         }
         self.leadership.requests.fail(group, &mut self.decisions);
         self.carry_out();

@@ -75,6 +75,10 @@ impl<M: StateMachine> Core<M> {
                     repair.store.on_quarantined(facts, group, can_reopen, out);
                 }
             }
+            RepairAction::Failed(group, failure) => self.on_replica_failed(group, failure),
+            RepairAction::Import { group, start, items, outcome } => {
+                self.begin_import(group, start, *items, outcome)
+            }
             RepairAction::ReplayWanted { group, from, to } => match facts.host.replica(group) {
                 Some(replica) if from > replica.persisted() => {
                     let entries = replica.cached_entries(from, to, limits::APPEND_BYTES_MAX);
@@ -89,6 +93,7 @@ impl<M: StateMachine> Core<M> {
                 out.on_apply_worker(ApplyRepairJob::Replay(group, entries))
             }
             RepairAction::Released(group) => {
+                repair.failures.forget(group, out);
                 if let Some(subject) = subject(groups, fetches, group) {
                     repair.store.on_released(facts, subject, out);
                 }
@@ -145,7 +150,8 @@ impl<M: StateMachine> Core<M> {
 
             RepairMessage::SnapshotRequest { group, at_least } => {
                 if let Some(entry) = groups.get(&group) {
-                    let is_damaged = repair.store.is_damaged(group);
+                    let is_damaged =
+                        repair.store.is_damaged(group) || repair.failures.contains(group);
                     repair.resyncs.on_request(from, &entry.state, at_least, is_damaged, out);
                 }
             }
@@ -197,6 +203,8 @@ impl<M: StateMachine> Core<M> {
             self.review_log(group);
         }
         self.review_stores();
+        let is_fetching = |group| self.fetches.contains(group);
+        self.repair.failures.tick(&self.facts, is_fetching, &mut self.decisions);
         for group in self.repair.groups_to_resync() {
             self.review_resync(group);
         }
@@ -327,8 +335,10 @@ impl<M: StateMachine> Core<M> {
             entry.state.conf = meta.conf.clone();
             self.review_publication();
         }
+        self.extension.on_state_replaced(group, meta.index);
         self.facts.host.step(group, Input::SnapshotInstalled { meta });
 
+        self.repair.imports.end(group, Ok(()));
         self.repair.on_fetch_ended(&self.facts, group, true, &mut self.decisions);
         self.start_fetches();
     }
@@ -338,6 +348,7 @@ impl<M: StateMachine> Core<M> {
             probe("raft/snapshot-lacks-space");
             self.emit(Effect::Report(Event::SnapshotTooLarge(group)));
             self.disk.on_snapshot_too_large(self.facts.now_ms);
+            self.repair.imports.end(group, Err("the disk has no space for the state"));
             self.refuse_fetch(group, index);
         }
     }
@@ -349,6 +360,7 @@ impl<M: StateMachine> Core<M> {
         fetched: Option<LogIndex>,
         cause: String,
     ) {
+        self.repair.imports.end(group, Err(&cause));
         self.emit(Effect::Report(Event::TransferFailed(group, cause)));
         self.backoffs.pause(&self.facts, group);
         if let Some(index) = fetched {
@@ -362,6 +374,7 @@ impl<M: StateMachine> Core<M> {
         if self.fetches.abort(group, Some(index), &mut self.decisions) {
             self.repair.on_fetch_ended(&self.facts, group, false, &mut self.decisions);
         }
+        self.repair.imports.end(group, Err("the installation was interrupted"));
         self.facts.host.step(group, Input::SnapshotRefused { index });
         self.start_fetches();
     }

@@ -26,6 +26,10 @@ impl<M: StateMachine> Core<M> {
         }
         self.check_served(group)?;
 
+        if self.repair.failures.contains(group) {
+            return Err(Error::Damaged);
+        }
+
         // Most repairs finish before a waiting request would time out, so refuse requests only once a
         // quarantine has lasted for an election timeout.
         let quarantined_ms = self.repair.store.quarantined_since_ms(group);
@@ -439,7 +443,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Fails every command of the request `seq`.
-    fn fail(&mut self, seq: u64, error: &Error) {
+    pub(super) fn fail(&mut self, seq: u64, error: &Error) {
         for command in self.proposals.commands_of(seq) {
             self.finish(command, Err(error.clone()));
         }

@@ -104,7 +104,8 @@ impl<M: StateMachine> Core<M> {
             // A rejection would make the leader send the entries again and again.
             MessageBody::Append { .. } if self.facts.is_wal_behind() => false,
             MessageBody::Append { commit, entries, .. } if !entries.is_empty() => {
-                self.disk_admits_entries(group, *commit, entries)
+                !self.repair.failures.is_log_full(&self.facts, group)
+                    && self.disk_admits_entries(group, *commit, entries)
             }
             _ => true,
         }

@@ -6,11 +6,12 @@ use crate::cluster::membership::{Health, MembershipChange, check_change, check_l
 use crate::core::decision::{Decision, Decisions};
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
+use crate::core::hash_check::RESEND_MS;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{ClusterCommand, ConfChange, Error, GroupId, LogIndex, NodeId, RequestId, Term};
 use quorate_raft::probes::probe;
 use quorate_raft::{Dropped, Input};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of waiting membership changes. More would only time out.
 const WAITING_CONFS_MAX: usize = 64;
@@ -60,12 +61,21 @@ pub struct Membership {
     /// Whether this process has seen a proposal to create a group.
     has_seen_creation: bool,
     read: MembershipRead,
+    /// Until when each member counts as having a replica that differs from the others.
+    differs_until_ms: BTreeMap<NodeId, u64>,
 }
 
 impl Membership {
     /// Records a cluster command that may be appended to the root group's log.
     pub fn note_proposal(&mut self, command: &ClusterCommand) {
         self.has_seen_creation |= command.creates_group();
+    }
+
+    pub fn note_differing(&mut self, facts: &Facts, member: NodeId) {
+        self.differs_until_ms.retain(|_, until_ms| facts.now_ms < *until_ms);
+        if facts.cluster.members.contains_key(&member) {
+            self.differs_until_ms.insert(member, facts.now_ms + 3 * RESEND_MS);
+        }
     }
 
     /// Asserts that no change is waiting beyond its deadline.
@@ -164,6 +174,9 @@ impl Membership {
     ) -> Result<RootChange, Error> {
         let health = health(facts);
         let mut change = check_change(&facts.cluster, change, &health)?;
+        if health.strict {
+            self.check_replicas(facts, &change, &health)?;
+        }
 
         if self.must_depart(facts, &change) {
             if health.strict && !groups_survive(facts, &change.removes(), &health) {
@@ -177,6 +190,30 @@ impl Membership {
             return Err(Error::BadMemberUrls);
         }
         Ok(change)
+    }
+
+    /// Refuses to give a vote to a wrong replica, or to take the majority from the right ones.
+    fn check_replicas(
+        &self,
+        facts: &Facts,
+        change: &RootChange,
+        health: &Health,
+    ) -> Result<(), Error> {
+        let differs =
+            |id: &NodeId| self.differs_until_ms.get(id).is_some_and(|at_ms| facts.now_ms < *at_ms);
+        if matches!(change, RootChange::Promote(id) if differs(id)) {
+            return Err(Error::LearnerNotReady);
+        }
+
+        let removed = change.removes();
+        let voters = facts.cluster.voters().map(|member| member.id);
+        let (leaving, staying): (Vec<_>, Vec<_>) = voters.partition(|id| removed.contains(id));
+        let drops_right = leaving.iter().any(|id| health.up.contains(id) && !differs(id));
+        let wrong = staying.iter().filter(|id| differs(id)).count();
+        if drops_right && wrong > 0 && 2 * wrong >= staying.len() {
+            return Err(Error::Unhealthy);
+        }
+        Ok(())
     }
 
     /// Returns whether `change` removes members that must first leave the non-root groups.

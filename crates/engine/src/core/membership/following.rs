@@ -3,7 +3,7 @@
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
 use crate::core::target_conf::wanted_conf;
-use crate::types::{ConfChange, ConfState, GroupId, NodeId};
+use crate::types::{ConfChange, ConfChangeKind, ConfState, GroupId, LogIndex, NodeId};
 use std::collections::BTreeSet;
 
 /// The root leader's next step in a member's removal.
@@ -60,6 +60,20 @@ pub fn staying_voters(facts: &Facts, group: GroupId) -> Option<BTreeSet<NodeId>>
     let caught_up = status.progress.iter().filter(|peer| peer.matched >= status.commit);
     let successors = caught_up.map(|peer| peer.id).filter(|id| facts.is_present(*id));
     Some(successors.filter(|id| staying.contains(id)).collect())
+}
+
+/// Returns whether `change` only promotes learners, of which one still waits for its first snapshot. As a
+/// voter, that one would count toward the quorum without acknowledging anything.
+pub fn promotes_empty_learner(facts: &Facts, group: GroupId, change: &ConfChange) -> bool {
+    let Some(status) = facts.status(group) else { return false };
+    let is_promotion = |(kind, id): &(ConfChangeKind, NodeId)| {
+        *kind == ConfChangeKind::AddVoter && status.conf.learners.contains(id)
+    };
+    let is_empty =
+        |id| status.progress.iter().any(|it| it.id == id && it.matched == LogIndex::ZERO);
+
+    change.changes.iter().all(is_promotion)
+        && change.changes.iter().any(|(_, id)| facts.works(*id) && is_empty(*id))
 }
 
 /// Returns whether `voter` votes in a group, as far as the replica on `node` can tell from `conf`.

@@ -5,5 +5,5 @@ mod following;
 mod publication;
 
 pub use changes::Membership;
-pub use following::{Departure, departure, staying_voters, votes_in};
+pub use following::{Departure, departure, promotes_empty_learner, staying_voters, votes_in};
 pub use publication::Publication;

@@ -1,5 +1,6 @@
 //! A member's part in placing groups on a chosen set of members.
 
+mod comparison;
 mod mover;
 mod moves;
 mod weights;

@@ -1,5 +1,6 @@
 //! The steps by which a group's leader moves the group's replicas to other members.
 
+use super::comparison::Comparison;
 use crate::core::facts::Facts;
 use crate::types::ConfChangeKind::{AddLearner, AddVoter, Remove};
 use crate::types::placement::{Members, PlaceCommand, Placement, Stage};
@@ -38,6 +39,7 @@ pub(super) struct Mover {
     commit: LogIndex,
     commit_until_ms: u64,
     grace_ticks: u32,
+    pub comparison: Comparison,
 }
 
 impl Mover {
@@ -77,14 +79,26 @@ impl Mover {
             return None;
         }
 
+        let has_target_voters = conf.voters.iter().eq(&placement.target);
+        if self.comparison.holds_move && !has_target_voters {
+            return None;
+        }
+
         // The new replicas join as learners, one at a time, and then take the place of the old voters.
         let members = conf.members();
         if let Some(&new) = placement.target.iter().find(|id| !members.contains(id)) {
             self.added_after.insert(new, status.last);
             return Some(reconfigure(vec![(AddLearner, new)]));
         }
-        if !conf.voters.iter().eq(&placement.target) {
-            return change_voters(facts, status, &placement.target, recent_commit.max(first));
+        if !has_target_voters {
+            let doubted = &self.comparison.doubted;
+            return change_voters(
+                facts,
+                status,
+                &placement.target,
+                doubted,
+                recent_commit.max(first),
+            );
         }
         if !has_arrived {
             return report(Stage::Arrived);
@@ -109,17 +123,19 @@ impl Mover {
 }
 
 /// Returns the next step towards making `target` the group's voters. There is none until every new
-/// voter and a majority of `target` have reached the index `needed`.
+/// voter and a majority of `target` have reached the index `needed`, not counting the `doubted` ones.
 fn change_voters(
     facts: &Facts,
     status: &Status,
     target: &Members,
+    doubted: &Members,
     needed: LogIndex,
 ) -> Option<MoveStep> {
     let followers =
         status.progress.iter().filter(|peer| peer.matched >= needed && facts.works(peer.id));
     let replicas = followers.map(|peer| peer.id).chain([status.id]);
-    let caught_up: Members = replicas.filter(|id| target.contains(id)).collect();
+    let caught_up: Members =
+        replicas.filter(|id| target.contains(id) && !doubted.contains(id)).collect();
 
     let voters = &status.conf.voters;
     let coming = target.iter().filter(|id| !voters.contains(id));

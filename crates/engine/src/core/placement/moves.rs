@@ -15,6 +15,7 @@ use super::mover::{MoveStep, Mover};
 use crate::cluster::placement::plan::Planner;
 use crate::core::decision::{Decision, Decisions};
 use crate::core::facts::Facts;
+use crate::core::group_state::{GroupState, Standing};
 use crate::types::placement::{Members, PlaceCommand, Placement};
 use crate::types::{ClusterCommand, GroupId, LogIndex, Message, MessageBody, NodeId};
 use quorate_raft::buggify;
@@ -99,6 +100,16 @@ impl Moves {
 
     pub fn on_cluster_changed(&mut self) {
         self.settled = None;
+    }
+
+    /// Tells the move of a group that this member leads how its replicas compare since an index.
+    pub fn compare_replicas(
+        &mut self,
+        group: &GroupState,
+        placement: &Placement,
+        standing: impl Fn(NodeId, LogIndex) -> Standing,
+    ) {
+        self.movers.entry(group.id()).or_default().comparison.update(group, placement, standing);
     }
 
     /// Returns the next step in the move of a group that this member leads.

@@ -5,6 +5,8 @@
 //! `range_resync` combines one from the ranges that `range_offers` supplies on each member.
 
 mod entry_requests;
+mod failures;
+mod imports;
 mod log;
 mod range_offers;
 mod range_resync;
@@ -30,6 +32,8 @@ use std::collections::BTreeSet;
 pub struct Repair {
     pub log: log::LogRepair,
     pub store: store::StoreRepair,
+    pub failures: failures::Failures,
+    pub imports: imports::Imports,
     pub resyncs: resync::Resyncs,
     pub ranges: range_resync::RangeResyncs,
     pub pauses: range_offers::Pauses,
@@ -59,6 +63,8 @@ impl Repair {
         Repair {
             log: log::LogRepair::new(origin, damaged),
             store: Default::default(),
+            failures: Default::default(),
+            imports: Default::default(),
             resyncs: Default::default(),
             ranges: Default::default(),
             pauses: Default::default(),
@@ -73,7 +79,9 @@ impl Repair {
     }
 
     /// Forgets a group that this member no longer hosts.
-    pub fn forget(&mut self, group: GroupId) {
+    pub fn forget(&mut self, group: GroupId, out: &mut Decisions) {
+        self.failures.forget(group, out);
+        self.imports.end(group, Err("the group was deleted"));
         self.log.forget(group);
         self.store.forget(group);
         self.resyncs.forget(group);
@@ -98,7 +106,7 @@ impl Repair {
     /// Returns the groups for `review_resync`.
     pub fn groups_to_resync(&self) -> BTreeSet<GroupId> {
         let mut groups = self.damaged_groups();
-        groups.extend(self.resyncs.groups());
+        groups.extend(self.resyncs.groups().chain(self.failures.groups_to_resync()));
         groups
     }
 
@@ -150,7 +158,9 @@ impl Repair {
             probe("repair/trimmed-entry-needs-snapshot");
         }
         if !lacks_entry && !self.store.needs_snapshot(id, &sources) {
-            sources.clear();
+            // Only the leader knows whether its state is in doubt.
+            let is_discarded = self.failures.needs_snapshot(id);
+            sources.retain(|source| is_discarded && *source == group.leader());
         }
 
         let at_least =

@@ -6,9 +6,11 @@
 mod format;
 mod restore;
 mod save;
+mod saved_group;
 
 pub use restore::{Backups, restore};
-pub use save::{BackupWriter, PinJob, Pinned};
+pub use save::{BackupWriter, Pinned};
+pub use saved_group::SavedGroup;
 
 use super::VersionError;
 use crate::types::StorageError;
@@ -26,6 +28,14 @@ pub enum BackupError {
         /// Why it could not be read.
         error: super::RequestError,
     },
+    /// The cluster could not create a group from a backup.
+    #[error("cannot import group {group:?}: {error}")]
+    Import {
+        /// The group's name.
+        group: String,
+        /// Why it could not be created.
+        error: super::RequestError,
+    },
     /// The file is not a backup, or is damaged or incomplete.
     #[error("{path} is not a usable backup: {reason}")]
     Invalid {
@@ -37,7 +47,8 @@ pub enum BackupError {
     /// Some groups are in none of the files, or have no replica on the member that saves one.
     #[error(
         "the backup lacks the groups {groups:?}, whose replicas are on other members. Call \
-         `Node::backup_hosted` on enough members to cover every group, and restore from all the files"
+         `Node::backup_hosted` on enough members to cover every group, and restore from all the files, \
+         or call `Node::restore_partial` to do without those groups"
     )]
     Incomplete {
         /// The names of the missing groups.

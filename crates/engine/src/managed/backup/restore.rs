@@ -9,14 +9,14 @@ use crate::boot::{BootConfig, Bootstrap, init_store_at, init_wal};
 use crate::extension::CoreHooks;
 use crate::extension::opener::{Opener, Replica, Source};
 use crate::io::Disk;
-use crate::managed::{Managed, Services};
+use crate::managed::{Managed, RECOVERY_GAP, Services, snapshot_hash};
 use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, GroupInfo, LogIndex, StorageError, Term};
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{Store, StoreIdentity};
 use quorate_storage::wal::{Wal, WalIdentity};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -25,26 +25,39 @@ const POSITION_MAX: u64 = 1 << 62;
 
 /// One group's snapshot in a verified file.
 #[derive(Clone, Debug)]
-struct Part {
-    position: Position,
+pub(super) struct Part {
+    pub position: Position,
     /// The file, at the group's first items.
-    frames: Frames,
+    pub frames: Frames,
     /// The checksum of the whole file.
     checksum: u32,
 }
 
-/// Verified backups that together hold every group.
+/// Verified backups, from which a cluster is restored.
 #[derive(Debug)]
 pub struct Backups {
     manifest: Manifest,
     parts: BTreeMap<GroupId, Part>,
+    /// The names of the groups that are left out.
+    missing: Vec<String>,
 }
 
-/// Reads a whole file, and returns its manifest and its groups.
-fn verify(mut frames: Frames) -> Result<(Manifest, Vec<Part>), BackupError> {
+/// Verifies a whole backup of a cluster named `cluster_name`, and returns its manifest and its groups.
+pub(super) fn read_file(
+    disk: &dyn Disk,
+    path: &Path,
+    cluster_name: &str,
+) -> Result<(Manifest, Vec<Part>), BackupError> {
+    let mut frames = Frames::open(disk, path)?;
     let Frame::Manifest(manifest) = frames.read()? else {
         return Err(frames.invalid("it has no manifest"));
     };
+    if manifest.cluster_name != cluster_name {
+        let found = &manifest.cluster_name;
+        let reason = format!("it is a backup of a cluster named {found:?}, not {cluster_name:?}");
+        return Err(frames.invalid(reason));
+    }
+
     let mut parts = Vec::new();
     loop {
         match frames.read()? {
@@ -52,9 +65,7 @@ fn verify(mut frames: Frames) -> Result<(Manifest, Vec<Part>), BackupError> {
                 parts.push(Part { position, frames: frames.clone(), checksum: 0 })
             }
             Frame::Items(_) if !parts.is_empty() => {}
-            Frame::End if parts.last().is_some_and(|part| part.position.group == GroupId::ROOT) => {
-                break;
-            }
+            Frame::End if !parts.is_empty() => break,
             _ => return Err(frames.invalid("its content is malformed")),
         }
     }
@@ -70,21 +81,29 @@ impl Backups {
         paths: &[impl AsRef<Path>],
         cluster_name: &str,
     ) -> Result<Backups, BackupError> {
+        let backups = Backups::open_partial(disk, paths, cluster_name, |_| true)?;
+        if backups.missing.is_empty() {
+            Ok(backups)
+        } else {
+            Err(BackupError::Incomplete { groups: backups.missing })
+        }
+    }
+
+    /// Like `open`, but leaves out the named groups that no file has, or whose name is not `is_wanted`.
+    pub fn open_partial(
+        disk: &dyn Disk,
+        paths: &[impl AsRef<Path>],
+        cluster_name: &str,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Backups, BackupError> {
+        let mut cluster = None;
         let mut newest: Option<Manifest> = None;
         let mut parts = BTreeMap::<GroupId, Part>::new();
-        for path in paths {
-            let frames = Frames::open(disk, path.as_ref())?;
-            let (manifest, found) = verify(frames.clone())?;
-            if manifest.cluster_name != cluster_name {
-                let found = &manifest.cluster_name;
-                return Err(frames.invalid(format!(
-                    "it is a backup of a cluster named {found:?}, not {cluster_name:?}"
-                )));
-            }
-            if newest.as_ref().is_some_and(|other| other.cluster != manifest.cluster) {
-                return Err(
-                    frames.invalid("it is a backup of another cluster than the other files")
-                );
+        for path in paths.iter().map(AsRef::as_ref) {
+            let (manifest, found) = read_file(disk, path, cluster_name)?;
+            if *cluster.get_or_insert(manifest.cluster) != manifest.cluster {
+                let reason = "it is a backup of another cluster than the other files".into();
+                return Err(BackupError::Invalid { path: path.into(), reason });
             }
 
             for part in found {
@@ -100,23 +119,31 @@ impl Backups {
             }
         }
 
-        let manifest = newest.ok_or(BackupError::Config("no backup file is given".into()))?;
-        let listed: BTreeMap<_, _> =
-            manifest.groups.iter().map(|group| (group.0, &group.1)).collect();
-        parts.retain(|group, _| *group == GroupId::ROOT || listed.contains_key(group));
+        let lack = match paths {
+            [] => "no backup file is given",
+            _ => "none of the files has the default group",
+        };
+        let mut manifest = newest.ok_or(BackupError::Config(lack.into()))?;
 
-        let missing = listed.iter().filter(|(group, _)| !parts.contains_key(group));
-        let groups: Vec<String> = missing.map(|(_, name)| name.to_string()).collect();
-        if !groups.is_empty() {
-            return Err(BackupError::Incomplete { groups });
-        }
-        Ok(Backups { manifest, parts })
+        let missing = manifest
+            .groups
+            .extract_if(.., |(group, name, _)| !parts.contains_key(group) || !is_wanted(name));
+        let missing = missing.map(|(_, name, _)| name).collect();
+        let listed = BTreeSet::from_iter(manifest.groups.iter().map(|(group, ..)| *group));
+        parts.retain(|group, _| *group == GroupId::ROOT || listed.contains(group));
+        Ok(Backups { manifest, parts, missing })
+    }
+
+    pub fn missing(&self) -> &[String] {
+        &self.missing
     }
 
     /// Returns a text that differs between backups with different content. A restored cluster's IDs
     /// are derived from it, so members that were restored from different backups refuse each other.
     pub fn identity(&self) -> String {
+        // Releases before 0.5.0 start the logs at another index, so their members must be refused too.
         let mut crc = crc32fast::Hasher::new();
+        crc.update(&RECOVERY_GAP.to_le_bytes());
         self.parts.values().for_each(|part| crc.update(&part.checksum.to_le_bytes()));
         format!("{}/{:08x}", self.manifest.cluster, crc.finalize())
     }
@@ -126,7 +153,8 @@ impl Backups {
     fn start(&self) -> (LogIndex, Term) {
         let positions = || self.parts.values().map(|part| part.position);
         let index = positions().map(|position| position.index).max().unwrap_or_default();
-        (index.next(), positions().map(|position| position.term).max().unwrap_or_default().next())
+        let term = positions().map(|position| position.term).max().unwrap_or_default();
+        (LogIndex(index.0 + RECOVERY_GAP), term.next())
     }
 }
 
@@ -191,7 +219,7 @@ fn build(
         let name = listed.get(&group).map_or(ROOT_GROUP_NAME, |group| &group.name);
         let replica =
             Replica { group, name, member: identity, applied, installed, source: Source::Snapshot };
-        machines.push((group, load(&store, &*opener, replica, part.frames.clone())?));
+        machines.push((group, load(&store, &*opener, replica, part.clone())?));
     }
     init_store_at(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
 
@@ -205,13 +233,15 @@ fn load(
     store: &Store,
     opener: &dyn Opener<Managed>,
     replica: Replica<'_>,
-    mut frames: Frames,
+    Part { position, mut frames, .. }: Part,
 ) -> Result<Managed, BackupError> {
     let group = replica.group;
     let index = replica.applied;
     let mut loading = Loading::new(opener, group, SnapshotMeta { index, ..Default::default() })?;
     while let Frame::Items(items) = frames.read()? {
-        items.into_iter().try_for_each(|item| loading.push(store, group, item))?;
+        for item in items {
+            loading.push(store, group, snapshot_hash::rebase(item, position.index, index))?;
+        }
     }
 
     let mut trees = loading.finish(store, group, opener.trees().iter().copied())?.trees;

@@ -2,11 +2,13 @@
 
 use super::format::{Frame, Frames, Manifest, Position};
 use crate::apply::Applier;
-use crate::apply::records::RecordStream;
+use crate::apply::known_trees::SERVICES_TREE;
+use crate::apply::pins::PinnedState;
 use crate::apply::snapshots::{Pin, read_chunk};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::io::Disk;
-use crate::managed::Managed;
+use crate::managed::header::Header;
+use crate::managed::{MachineType, Managed};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, StorageError, limits};
 use std::path::{Path, PathBuf};
@@ -14,12 +16,7 @@ use std::sync::Arc;
 
 /// One group's state at one log index.
 #[derive(Debug)]
-pub struct Pinned {
-    pin: Pin,
-    /// An error here fails only the backup.
-    records: Result<Option<RecordStream>, StorageError>,
-    version: u32,
-}
+pub struct Pinned(pub(crate) PinnedState);
 
 impl Pinned {
     /// Pins the group's current state. Returns `None` if the replica is missing, damaged or still
@@ -28,31 +25,16 @@ impl Pinned {
         applier: &mut Applier<Managed>,
         group: GroupId,
     ) -> Result<Option<Pinned>, StorageError> {
-        let Some(mut pin) = applier.pin(group)? else { return Ok(None) };
-        // The membership holds the secrets with which members authenticate each other.
-        pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
-        let version = applier.machine(group).map_or(1, Managed::state_version);
-        Ok(Some(Pinned { pin, records: applier.records(group), version }))
+        Ok(applier.pin_state(group)?.map(Pinned))
     }
 }
 
-/// Asks the apply worker for `Pinned::of`.
-pub struct PinJob(pub GroupId, pub Box<dyn FnOnce(Option<Pinned>) + Send + Sync>);
-
-impl std::fmt::Debug for PinJob {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("PinJob").field(&self.0).finish_non_exhaustive()
-    }
-}
-
-impl PinJob {
-    pub(in crate::managed) fn run(
-        self,
-        applier: &mut Applier<Managed>,
-    ) -> Result<GroupId, StorageError> {
-        self.1(Pinned::of(applier, self.0)?);
-        Ok(self.0)
-    }
+/// Returns the application version of a pinned state.
+fn state_version(pin: &Pin, machine_type: &MachineType) -> Result<u32, StorageError> {
+    let is_services = |kind| kind == SERVICES_TREE && !machine_type.own_trees.contains(&kind);
+    let services = pin.trees.iter().find(|(kind, _)| is_services(*kind));
+    let header = services.map(|(_, view)| Header::of_view(view)).transpose()?.flatten();
+    Ok(header.unwrap_or_default().state_version())
 }
 
 /// A backup that is being written. It appears under its name only when it is complete.
@@ -96,8 +78,14 @@ impl BackupWriter {
     }
 
     /// Adds a group. Add the root group last, so that its version covers those of the others.
-    pub fn add(&mut self, Pinned { pin, records, version }: Pinned) -> Result<(), StorageError> {
+    pub fn add(&mut self, pinned: Pinned, machine_type: &MachineType) -> Result<(), StorageError> {
+        let PinnedState { mut pin, records } = pinned.0;
         let group = pin.group;
+
+        // The membership holds the secrets with which members authenticate each other.
+        pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
+
+        let version = state_version(&pin, machine_type)?;
         let index = pin.meta.index;
         let term = pin.meta.term;
         self.frames.write(&Frame::Group(Position { group, index, term, version }))?;

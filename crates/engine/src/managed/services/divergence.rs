@@ -1,7 +1,7 @@
 //! Tracks the replicas of this member that a leader has found to differ from the majority.
 //!
-//! A finding stands until a leader sees the replica match again. A new leader knows of no finding, so
-//! the member keeps asking.
+//! A finding stands until a leader sees the replica match again, or a snapshot replaces it. A new leader
+//! knows of no finding, so the member keeps asking.
 
 use super::message::Message;
 use super::{leader_of, send};
@@ -21,23 +21,35 @@ pub type Diverged = BTreeMap<GroupId, LogIndex>;
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
     pub groups: Diverged,
+    /// For each replica that has differed, the index of the snapshot that has replaced it.
+    replaced: BTreeMap<GroupId, LogIndex>,
     is_changed: bool,
     ask_at_ms: u64,
 }
 
 impl Divergence {
     pub fn compared(&mut self, group: GroupId, index: LogIndex, differs: bool) {
+        let is_outdated = self.replaced.get(&group).is_some_and(|replaced| index <= *replaced);
         match self.groups.get(&group) {
-            None if differs => self.groups.insert(group, index),
+            None if differs && !is_outdated => self.groups.insert(group, index),
             Some(since) if !differs && index >= *since => self.groups.remove(&group),
             _ => return,
         };
         self.is_changed = true;
     }
+
+    pub fn on_replaced(&mut self, group: GroupId, index: LogIndex) {
+        if self.groups.remove(&group).is_some() {
+            self.replaced.insert(group, index);
+            self.is_changed = true;
+        }
+    }
 }
 
 pub(super) fn answer(core: &mut Core<Managed>, member: NodeId, group: GroupId, since: LogIndex) {
-    if core.matches_majority(group, member, since) {
+    // A replica that is left alone is its own majority, which says nothing.
+    let has_peers = core.status(group).is_some_and(|raft| raft.conf.voters.len() > 1);
+    if has_peers && core.matches_majority(group, member, since) {
         send(core, member, Message::Compared(group, since, false));
     } else if core.soft(group).is_some() {
         // A quiesced group exchanges no hashes.

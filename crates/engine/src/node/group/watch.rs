@@ -30,11 +30,12 @@ impl<M: StateMachine> Watch<M> {
     /// read on this member includes.
     ///
     /// Not every entry changes the state machine. The call fails if the member stops or no longer
-    /// has the group. Dropping the future loses no change.
+    /// has the group, or if its replica has failed. Dropping the future loses no change.
     pub async fn changed(&mut self) -> Result<LogIndex, RequestError> {
         loop {
             let notified = self.notify.notified();
             self.group.check_hosted()?;
+            self.group.check_works()?;
             let index = self.group.applied().max(self.seen.0);
             let leader = self.group.leader();
             if std::mem::replace(&mut self.seen, (index, leader)) != self.seen {
@@ -118,6 +119,8 @@ impl<M: StateMachine> Commands<M> {
         };
 
         let view = group.load().await?.view();
+        group.check_works()?;
+
         // A group that is being repaired has an empty view.
         let known = &entries[..entries.partition_point(|entry| entry.index <= view.index())];
         let last = known.last().ok_or(Error::Damaged)?.index;

@@ -146,16 +146,16 @@ fn a_snapshot_during_the_replay_doubles_no_command() {
     // The application's store has the command, and the member's own store lacks it.
     // The applier may refuse a snapshot until the command has been replayed.
     let applier = &mut open(&disk, &sum).state.applier;
-    let pin = applier.pin(ROOT).unwrap().unwrap_or_else(|| {
+    let state = applier.pin_state(ROOT).unwrap().unwrap_or_else(|| {
         apply(applier, 1, add(5));
-        applier.pin(ROOT).unwrap().unwrap()
+        applier.pin_state(ROOT).unwrap().unwrap()
     });
 
     // The receiver installs the records, and applies the entries that follow the snapshot.
     let mut items = Vec::new();
-    applier.records(ROOT).unwrap().unwrap().fill(&mut items, 1 << 10).unwrap();
+    state.records.unwrap().unwrap().fill(&mut items, 1 << 10).unwrap();
     let received: u64 = crate::decode(&items[0].value).unwrap();
-    let applied_afterwards = if entry.index > pin.meta.index { 5 } else { 0 };
+    let applied_afterwards = if entry.index > state.pin.meta.index { 5 } else { 0 };
     assert_eq!(received + applied_afterwards, 5);
 }
 

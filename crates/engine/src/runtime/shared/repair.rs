@@ -3,7 +3,7 @@
 use super::{ExitReason, Shared, lock};
 use crate::effects::action::Action;
 use crate::repair::{RepairAction, RepairEvent, RepairStatus, ScrubConfig};
-use crate::runtime::Frontend;
+use crate::runtime::{Frontend, Observation};
 use crate::types::StorageError;
 use crate::types::group::ROOT_GROUP_NAME;
 use std::sync::Mutex;
@@ -59,10 +59,19 @@ impl<F: Frontend> Shared<F> {
     }
 
     pub(in crate::runtime) fn on_repair_event(&self, event: RepairEvent) {
-        if let RepairEvent::Status(status) = event {
-            *lock(&self.repairs.status) = *status;
-            return;
+        match &event {
+            RepairEvent::Status(status) => {
+                *lock(&self.repairs.status) = (**status).clone();
+                return;
+            }
+            RepairEvent::ReplicaFailed(group, failure) => {
+                self.failed.begin(*group, failure.clone());
+                F::observe(self, Observation::GroupChanged(Some(*group)));
+            }
+            RepairEvent::FailureEnded(group) => self.failed.end(*group),
+            _ => {}
         }
+
         let root = lock(&self.root).clone();
         let name = |id| {
             root.catalogue.groups.get(&id).map_or(ROOT_GROUP_NAME, |entry| &entry.keyspace.name)

@@ -9,8 +9,7 @@ use crate::effects::jobs::StoreJob;
 use crate::extension::ApplyHooks;
 use crate::extension::opener::TransferError;
 use crate::repair::{ApplyRepairJob, RepairAction};
-use crate::types::{GroupId, NodeId, StorageError};
-use quorate_raft::types::message::SnapshotMeta;
+use crate::types::StorageError;
 
 impl<M: StateMachine> ApplyWorker<M> {
     pub(super) fn job(
@@ -23,7 +22,21 @@ impl<M: StateMachine> ApplyWorker<M> {
             ApplyWorkerJob::Install(ready) => {
                 let group = ready.group;
                 let meta = ready.meta.clone();
-                match self.applier.install(*ready)? {
+                let installed = match self.applier.install(*ready) {
+                    Ok(installed) => installed,
+                    Err(error) => {
+                        let cause = TransferError::cause(error)?;
+                        let fetched = Some(meta.index);
+                        effects.push(Effect::Core(Action::TransferFailed {
+                            group,
+                            fetched,
+                            cause,
+                        }));
+                        return Ok(());
+                    }
+                };
+
+                match installed {
                     Some(batch) => {
                         debug_assert!(
                             !self.parked.iter().any(|job| match job {
@@ -41,13 +54,6 @@ impl<M: StateMachine> ApplyWorker<M> {
                     }
                     None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
                 }
-            }
-            ApplyWorkerJob::Pin { group, to } => {
-                let action = match self.offer_snapshot(group, to, effects)? {
-                    Some(meta) => Action::SnapshotReady { group, to, meta },
-                    None => Action::SnapshotFailed { group, to },
-                };
-                effects.push(Effect::Core(action));
             }
             // `begin` has loaded the group.
             ApplyWorkerJob::Unfold(_) => {}
@@ -107,6 +113,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                     effects.push(Effect::Core(Action::Repair(pinned)));
                 }
             }
+            ApplyWorkerJob::Repair(ApplyRepairJob::Discard(group)) => {
+                self.applier.discard(group)?
+            }
             ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
                 if let Some(batch) = self.applier.reopen(group, &[])? {
                     self.publish(Box::new(batch), effects);
@@ -122,37 +131,11 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.is_stopping = true;
                 self.applier.request_checkpoint();
             }
-            ApplyWorkerJob::Apply(_) | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
+            ApplyWorkerJob::Apply(_)
+            | ApplyWorkerJob::Pin { .. }
+            | ApplyWorkerJob::PinForBackup(..)
+            | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
         }
         Ok(())
-    }
-
-    /// Pins a snapshot, and registers it with the store worker before the follower can learn of it.
-    fn offer_snapshot(
-        &mut self,
-        group: GroupId,
-        to: NodeId,
-        effects: &mut Vec<Effect<M>>,
-    ) -> Result<Option<SnapshotMeta>, StorageError> {
-        if self.applier.is_first_peer_unsaved(group) {
-            self.applier.request_checkpoint();
-            return Ok(None);
-        }
-
-        let Some(pin) = self.applier.pin(group)? else { return Ok(None) };
-        let meta = pin.meta.clone();
-        let job = match self.applier.records(group) {
-            Ok(Some(records)) => StoreJob::OfferStreamed(pin, records),
-            Ok(None) => StoreJob::Offer(pin),
-            Err(error) => {
-                let cause = TransferError::cause(error)?;
-                effects.push(Effect::Core(Action::TransferFailed { group, fetched: None, cause }));
-                return Ok(None);
-            }
-        };
-
-        effects.push(Effect::Report(Event::SnapshotOffered { group, to, meta: meta.clone() }));
-        effects.push(Effect::Store(job));
-        Ok(Some(meta))
     }
 }

@@ -1,0 +1,174 @@
+//! Quarantines a named group whose state machine has failed, hangs or is to be replaced.
+//!
+//! The replica keeps its last checkpoint and its log, so no entry is skipped. It resumes from them after
+//! a restart, unless a snapshot replaces it first. The root group also holds the cluster's state, so its
+//! failure stops the member.
+
+use super::meta::GroupMeta;
+use super::quarantine::QuarantineChange;
+use super::{Applier, GroupState, replica};
+use crate::StateMachine;
+use crate::extension::opener::Source;
+use crate::types::failure::{FailureKind, ReplicaFailure};
+use crate::types::{GroupId, LogIndex, StorageError};
+use quorate_raft::probes::probe;
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns the failure in `result`, if it stops only this replica of `group`.
+    pub(super) fn failure_in<T>(
+        &self,
+        group: GroupId,
+        result: &Result<T, StorageError>,
+    ) -> Option<ReplicaFailure> {
+        let failure = ReplicaFailure::behind(result.as_ref().err()?)?;
+        self.may_fail_alone(group).then(|| failure.clone())
+    }
+
+    /// Returns whether the state machines are an application's, which may fail or hang.
+    pub(crate) fn runs_application(&self) -> bool {
+        self.opener.may_block()
+    }
+
+    pub(super) fn may_fail_alone(&self, group: GroupId) -> bool {
+        self.quarantines.is_enabled && group != GroupId::ROOT && self.runs_application()
+    }
+
+    fn failure(
+        &self,
+        group: GroupId,
+        index: LogIndex,
+        kind: FailureKind,
+        cause: String,
+    ) -> ReplicaFailure {
+        ReplicaFailure { group: self.root.catalogue.name_of(group), index, cause, kind }
+    }
+
+    /// Stops a replica whose readers have seen the state at `published`.
+    pub(super) fn fail(&mut self, group: GroupId, published: LogIndex, failure: ReplicaFailure) {
+        if !self.is_quarantined(group) {
+            probe("repair/failed-replica-stopped");
+            if let Some(state) = self.quarantine(group, published, None) {
+                self.opener.retire(group, state.machine);
+            }
+        }
+        self.record_failure(group, failure);
+    }
+
+    /// Stops a replica that has no view for its readers. They get an empty one, which is never served.
+    pub(super) fn fail_unopened(
+        &mut self,
+        group: GroupId,
+        meta: &GroupMeta,
+        failure: ReplicaFailure,
+    ) -> Result<(), StorageError> {
+        let empty = GroupMeta::default();
+        let trees = self.trees().iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
+        let replica = replica(&self.root, &self.store, group, &empty, Source::Store);
+        let placeholder = GroupState::new(group, self.opener.placeholder(replica, trees)?, empty);
+
+        if let Some(state) = self.quarantine(group, meta.applied, Some(placeholder)) {
+            self.opener.retire(group, state.machine);
+        }
+        self.record_failure(group, failure);
+        Ok(())
+    }
+
+    /// Like `fail_unopened`, for a running member, whose readers wait for a view.
+    pub(super) fn fail_to_load(
+        &mut self,
+        group: GroupId,
+        meta: &GroupMeta,
+        failure: ReplicaFailure,
+    ) -> Result<(), StorageError> {
+        self.fail_unopened(group, meta, failure)?;
+        self.opened.extend(self.placeholder_view(group).map(|view| (group, meta.applied, view)));
+        Ok(())
+    }
+
+    fn record_failure(&mut self, group: GroupId, failure: ReplicaFailure) {
+        self.opener.on_failure(group);
+        self.quarantines.set_failure(group, failure.kind);
+        self.quarantines.report(QuarantineChange::Failed(group, failure));
+
+        // That checkpoint lists a new group, and is followed by closing the machine.
+        if self.store.metas_of(group).0.is_none() || self.opener.needs_clean_up() {
+            self.scope.changed.insert(group);
+            self.checkpoint_wanted = true;
+        }
+    }
+
+    /// Returns the initial metadata of a quarantined group that is in no checkpoint yet. A start
+    /// expects every group of the catalogue in the store.
+    pub(super) fn first_meta_of_quarantined(&self, group: GroupId) -> Option<GroupMeta> {
+        let is_missing = self.is_quarantined(group) && self.store.metas_of(group).0.is_none();
+        let listed = self.root.catalogue.groups.get(&group).filter(|_| is_missing)?;
+        Some(GroupMeta::born(listed, self.store.identity().node))
+    }
+
+    /// Like `check_not_ahead`, at a start. A named group fails alone.
+    pub(crate) fn fail_if_ahead(
+        &mut self,
+        group: GroupId,
+        last: LogIndex,
+    ) -> Result<(), StorageError> {
+        let Err(error) = self.check_not_ahead(group, last) else { return Ok(()) };
+        if !self.may_fail_alone(group) {
+            return Err(error);
+        }
+
+        let meta = self.state(group).meta.clone();
+        let failure = self.failure(group, meta.applied, FailureKind::Error, error.to_string());
+        self.fail_unopened(group, &meta, failure)
+    }
+
+    /// Stops a replica until a snapshot has replaced it. Its state stays on the disk until then.
+    pub(crate) fn discard(&mut self, group: GroupId) -> Result<(), StorageError> {
+        self.load(group)?;
+        let applied = self.meta(group).map(|meta| meta.applied);
+        let Some(applied) = applied.or(self.quarantines.published(group)) else { return Ok(()) };
+
+        let cause = "it was discarded, and waits for a snapshot".to_string();
+        self.fail(group, applied, self.failure(group, applied, FailureKind::Discarded, cause));
+        Ok(())
+    }
+
+    /// Lets the other groups and the checkpoints go on without a lent group, whose applied index was
+    /// `applied`. Returns whether they can.
+    pub(crate) fn set_aside(
+        &mut self,
+        group: GroupId,
+        applied: LogIndex,
+        (index, cause): (LogIndex, String),
+    ) -> Result<bool, StorageError> {
+        // While a snapshot is being opened, the group also has its old state.
+        let is_only_lent = !self.groups.contains_key(&group) && !self.is_quarantined(group);
+        if !self.may_fail_alone(group) || !self.lent.contains(&group) || !is_only_lent {
+            return Ok(false);
+        }
+
+        self.lent.retain(|other| *other != group);
+        let failure = self.failure(group, index, FailureKind::Hang, cause);
+        if self.eviction.evicted.remove(&group) {
+            self.fail_to_load(group, &GroupMeta { applied, ..GroupMeta::default() }, failure)?;
+        } else {
+            self.fail(group, applied, failure);
+        }
+        Ok(true)
+    }
+
+    /// Undoes `set_aside`, unless the replica has been or must be replaced. Returns whether it has.
+    pub(crate) fn take_in(&mut self, group: GroupId, is_load: bool) -> bool {
+        if !self.quarantines.may_resume_after_hang(group) {
+            return false;
+        }
+
+        self.quarantines.end(group);
+        self.lent.push(group);
+        self.eviction.evicted.extend(is_load.then_some(group));
+
+        // The checkpoints since then have skipped the group's changes.
+        self.scope.changed.insert(group);
+        self.unsaved_entries += 1;
+        true
+    }
+}

@@ -1,0 +1,78 @@
+//! A copy of a replica counts only if it is whole, and no change drops the right replicas.
+
+use crate::own_stores::{ALL, WAIT, start};
+use crate::service::Service;
+use crate::tally;
+
+impl Service {
+    /// Makes one replica of `group` differ, and returns the right sum.
+    fn miscount(&self, member: usize, group: &str) -> u64 {
+        let switch = format!("miscounts-{group}");
+        self.number(member, &format!("get {group}"));
+        self.set(&[member], &switch);
+
+        let sum = self.number((member + 1) % 3, &format!("add {group} 5"));
+        WAIT.until("it has applied that", || self.ask(member, &format!("get {group}")) != "0");
+        self.clear(&[member], &switch);
+        sum
+    }
+}
+
+#[test]
+fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
+    let mut it = start(&["whole"]);
+    assert_eq!(it.ask(0, "place a 3"), "ok");
+    let sums = ["add a 5", "add whole 3"].map(|line| it.number(0, line));
+    it.set(&ALL, "incomplete-a");
+
+    let new = it.add_member();
+    WAIT.until("it votes", || it.ask(0, "voters").starts_with('4'));
+    let pin = format!("pin a {}", it.ask(new, "id"));
+    assert_eq!(it.ask(0, &pin), "ok");
+    it.await_log(&[new], "loses a part of it");
+    assert_eq!(ALL.map(|member| it.number(member, "get a")), [sums[0]; 3]);
+
+    let (files, dir) = ([it.dir.0.join("backup")], it.dir.0.join("restored"));
+    assert_eq!(it.ask(0, &format!("backup {}", files[0].display())), "ok");
+    let refused = tally::restore(&dir, &files, &["a", "whole"]).unwrap_err().to_string();
+    assert!(refused.contains("the copy of group \"a\" is unusable"), "{refused}");
+    let restored = tally::restore(&dir, &files, &["whole"]).unwrap();
+    assert_eq!(restored, (vec!["a".to_owned()], vec![sums[1]]));
+
+    let refused = it.ask(0, &format!("import copy {} a", files[0].display()));
+    assert!(refused.contains("loses a part of it"), "{refused}");
+    assert!(it.ask(0, "get copy").starts_with("error"));
+
+    it.clear(&ALL, "incomplete-a");
+    WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(new, "id"));
+    assert_eq!(it.number(new, "get a"), sums[0]);
+}
+
+#[test]
+fn a_move_never_keeps_only_a_wrong_replica() {
+    let it = start(&[]);
+    assert_eq!(it.ask(0, "place a 3"), "ok");
+    let sum = it.miscount(1, "a");
+    assert_eq!(it.ask(0, &format!("pin a {}", it.ask(1, "id"))), "ok");
+
+    WAIT.until("it refuses reads", || it.ask(1, "get a").contains("differs"));
+    it.await_checkpoint();
+    assert_eq!([0, 2].map(|member| it.number(member, "get a")), [sum; 2]);
+
+    assert_eq!(it.ask(1, "discard a"), "ok");
+    WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(1, "id"));
+    assert_eq!(it.number(1, "get a"), sum);
+}
+
+#[test]
+fn a_removal_never_takes_the_majority_from_the_right_replicas() {
+    let it = start(&["a"]);
+    it.miscount(1, "a");
+    WAIT.until("it refuses reads", || it.ask(1, "get a").contains("differs"));
+
+    // Members count as healthy after five election timeouts, and these take longer.
+    (0..3).for_each(|_| it.await_checkpoint());
+    let refused = it.send(0, &format!("remove {}", it.ask(2, "id"))).unwrap();
+    assert_eq!(refused, format!("error: {}", quorate_engine::Error::Unhealthy));
+    assert_eq!(it.ask(0, &format!("remove {}", it.ask(1, "id"))), "ok");
+}
