@@ -35,9 +35,17 @@ impl<A: Application> World<A> {
             self.run_until(self.net.last_replayed_transfer_us())?;
         }
         // The first reset may cost an election, because it looks like a crash.
-        self.reset_all_connections()?;
-        // Allow time for an election, in case the leader has just been removed.
-        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        for _ in 0..2 {
+            let reset_us = self.now_us;
+            self.reset_all_connections()?;
+            // Allow time for an election, in case the leader has just been removed.
+            self.run_until(self.now_us + 3 * self.plan.election_us())?;
+
+            let has_missed_it = self.slots.iter().any(|slot| slot.started_us >= reset_us);
+            if !(has_missed_it && self.plan.on(Fault::Reset)) {
+                break;
+            }
+        }
         // Wait until every group has a leader. This can take several rounds of split votes, if
         // pre-vote is off and the quorum needs every remaining member.
         let is_led =

@@ -69,6 +69,7 @@ impl<A: Application> World<A> {
         let for_us = SECOND + self.plan.election_us();
         let disk = self.slots[full].disk.clone();
         disk.set_capacity(Some(disk.used_bytes()));
+        self.slots[full].full_until_us = u64::MAX / 2;
         self.chaos.has_filled_disk = true;
         self.run_until(self.now_us + for_us)?;
         for _ in 0..1 + self.plan.seed % 7 {
@@ -95,13 +96,19 @@ impl<A: Application> World<A> {
         let sender = self.leader_of(group).unwrap_or(healthy[0]);
         // A change of membership that its operator had given up on may have taken effect meanwhile.
         let has_same_voters = self.checkers.safety.confs.newest(group).voters == voters;
-        let must_commit = has_same_voters && !has_old_release;
+        // After a crash point, it may lack the space to start.
+        let is_running = self.slots[full].live.is_some();
+        let must_commit = has_same_voters && !has_old_release && is_running;
         if !waited.is_reached() && must_commit && self.can_store_backlog(full, sender) {
             let goal =
                 format!("a commit with member {full}, whose disk is full but whose WAL has space");
             waited.or_fail(rule!("no-service"), &goal)?;
         }
         disk.set_capacity(None);
+        self.slots[full].full_until_us = 0;
+        if !is_running {
+            self.schedule_restart(full, self.now_us + 1);
+        }
         stopped.iter().for_each(|m| self.schedule_restart(*m, self.now_us + 1));
         self.settle()
     }
