@@ -171,7 +171,13 @@ impl<A: Application> World<A> {
         };
         let have_recovered =
             |world: &World<A>| (0..world.slots.len()).all(|m| !is_impaired(world, m));
-        self.wait_for(rule!("restless"), "the end of all impairments", have_recovered)
+        if have_recovered(self) {
+            return Ok(());
+        }
+        self.wait_for(rule!("restless"), "the end of all impairments", have_recovered)?;
+
+        // The member then spreads the groups that it leads.
+        self.run_until(self.now_us + self.plan.election_us())
     }
 
     /// Returns whether a reset connection can cost the group an election. It loses the leader's heartbeats
