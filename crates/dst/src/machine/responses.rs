@@ -29,7 +29,7 @@ fn is_outcome_unknown(error: &RequestError) -> bool {
     error.is_outcome_unknown() || matches!(error, ReplyLost | SequenceUsed { .. } | SessionExpired)
 }
 
-/// Explains a history that is not linearizable by a retry which has changed nothing, but has replied anew.
+/// Reports a retry that left the state unchanged, but got another reply than the first attempt.
 fn answered_twice(call: &Call) -> Violation {
     let detail = format!(
         "group {}: a retry was applied twice. Client {} sent the command {} again because it got no \

@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-/// How long one group waits for the closing of another's store. It must not seem to hang itself.
+/// How long a group waits for another's idle store to close. It then continues while that store closes, so
+/// that it does not count as hung itself.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

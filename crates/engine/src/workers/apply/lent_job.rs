@@ -19,7 +19,7 @@ pub struct LentJob<M: StateMachine> {
     pub(super) ticket: u64,
 }
 
-/// Who waits for a pinned state.
+/// The peer or the backup that waits for a pinned state.
 #[derive(Debug)]
 pub(super) enum Recipient {
     Peer(NodeId),
