@@ -1,7 +1,7 @@
 //! A named group whose state machine fails or hangs, or that has lost its store or its quorum.
 
 use crate::harness::{
-    TempDir, free_url, get, group, put, put_command, settle, start_all, stop_all,
+    PATIENCE, TempDir, free_url, get, group, put, put_command, settle, start_all, stop_all,
 };
 use crate::machine::{FLUSH_GATE, PANIC, SLOW_FLUSH, Shard};
 use crate::own_stores::{ALL, WAIT, start};
@@ -284,13 +284,22 @@ async fn the_snippets_of_the_guide_run() {
     put(&group(&nodes[0], "orders").await, "key", "value").await;
     let position = group(&nodes[0], "orders").await.read_indexed().await.unwrap().index();
 
-    discard(&nodes[1]).await.unwrap();
-    replace(&nodes[0], &dir.0.join("orders.backup")).await.unwrap();
+    let repairs = async {
+        for node in &nodes {
+            discard(node).await.unwrap();
+        }
+        replace(&nodes[0], &dir.0.join("orders.backup")).await.unwrap();
+    };
+    tokio::time::timeout(PATIENCE, repairs).await.expect("the calls return");
+
     for node in &nodes {
+        // Otherwise a member that lags could return a handle to the deleted group.
+        settle(async || node.groups().await).await.unwrap();
         assert_eq!(get(&group(node, "orders").await, "key").await.unwrap(), "value");
     }
 
-    let resumed = group(&nodes[2], "orders").await.commands_after(position).next().await;
+    let mut commands = group(&nodes[2], "orders").await.commands_after(position);
+    let resumed = tokio::time::timeout(PATIENCE, commands.next()).await.expect("an answer");
     assert!(matches!(resumed, Err(RequestError::LogTrimmed { .. })), "{resumed:?}");
     stop_all(nodes).await;
 }

@@ -33,7 +33,7 @@ use crate::io::biased_select;
 use crate::managed::{MachineType, Request};
 use crate::runtime::shared::ExitReason;
 use crate::types::group::ROOT_GROUP_NAME;
-use crate::types::{ClusterCommand, ClusterId, Member};
+use crate::types::{ClusterCommand, ClusterId, Member, Phase};
 use crate::{Error, GroupId, NodeId, RequestError, StateMachine, StorageError};
 use lifecycle::Handle;
 use serde::{Serialize, de::DeserializeOwned};
@@ -137,14 +137,17 @@ where
     /// Returns a handle to the group with this name, and loads the group if it was evicted from
     /// memory. Fails with [`RequestError::NotHosted`] if the group's replicas are on other members.
     ///
-    /// The lookup takes time linear in the number of groups, so keep the handle.
+    /// The lookup takes time linear in the number of groups, so keep the handle. It needs no quorum, and so
+    /// can find a group that has just been deleted through another member.
     pub async fn group(&self, name: &str) -> Result<Group<M>, RequestError> {
         let member = &self.root.member;
         self.root.wait_current().await?;
-        let id = match member.cluster_state().catalogue.find(name) {
+        let cluster = member.cluster_state();
+        let is_loaded = |id: &GroupId| cluster.catalogue.phase(*id) != Phase::Loading;
+        let id = match cluster.catalogue.find(name).filter(is_loaded) {
             Some(id) => id,
-            // This member may not have applied the group's creation yet, so look the name up again
-            // with a linearizable read.
+            // This member may not have applied the group's creation or the end of its import yet, so
+            // look the name up again with a linearizable read.
             None => self.find_group(name).await?,
         };
         let group = self.root.sibling(id, name);

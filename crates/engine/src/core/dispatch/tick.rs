@@ -254,6 +254,8 @@ impl<M: StateMachine> Core<M> {
             && !self.is_leaving()
             && !self.shutdown.hands_over()
             && self.repair.store.quarantined_since_ms(group).is_none()
+            // A leader that has failed chooses its successor by the reports that quiescence would end.
+            && !self.repair.failures.contains(group)
     }
 
     fn may_quiesce(&self, group: GroupId) -> bool {
