@@ -88,8 +88,9 @@ impl Replica {
             return;
         }
 
-        // An immediate campaign would unseat the candidate that has just got this replica's vote.
-        let has_voted = !common.vote().is_none() && common.vote() != common.id();
+        // An immediate campaign would unseat the candidate that has just got this replica's vote, or
+        // has just beaten it.
+        let has_voted = !common.vote().is_none();
         let is_undecided = common.lost_leader.is_none() && common.log.last_term() < common.term();
         let ticks = if ticks == 0 && has_voted && is_undecided { DEFERRAL_TICKS } else { ticks };
 

@@ -68,7 +68,11 @@ impl Candidacies {
         let stretch = u32::try_from(took_ms.div_ceil(apart_ms).max(1)).unwrap_or(u32::MAX);
 
         let stagger = self.campaign_delay(facts, group, NodeId::NONE).saturating_mul(stretch);
-        campaign_after(facts, group, stagger.saturating_add(1), out);
+
+        // Among more than two voters, a rival may be about to win. The first tick can come at once.
+        let running = group.conf.voters.iter().filter(|id| !facts.peers.is_down(**id)).count();
+        let earliest = if running > 2 { 2 } else { 1 };
+        campaign_after(facts, group, stagger.saturating_add(earliest), out);
     }
 
     /// Speeds up the first election of a new group, because a client is waiting for it. The group's
