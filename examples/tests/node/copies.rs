@@ -42,6 +42,8 @@ fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
     let refused = it.ask(0, &format!("import copy {} a", files[0].display()));
     assert!(refused.contains("loses a part of it"), "{refused}");
     assert!(it.ask(0, "get copy").starts_with("error"));
+    let refused = it.ask(0, &format!("import copy {} b", files[0].display()));
+    assert!(refused.contains(r#"include ["whole", "a"]"#), "{refused}");
 
     it.clear(&ALL, "incomplete-a");
     WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(new, "id"));
@@ -62,6 +64,25 @@ fn a_move_never_keeps_only_a_wrong_replica() {
     assert_eq!(it.ask(1, "discard a"), "ok");
     WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(1, "id"));
     assert_eq!(it.number(1, "get a"), sum);
+}
+
+#[test]
+fn a_wrong_leader_that_has_not_been_compared_yet_sends_no_snapshot() {
+    let it = start(&["a"]);
+    it.number(0, "add a 0");
+    let leads = |member: &usize| it.ask(*member, "leads a") == "true";
+    let wrong = WAIT.until("the group has a leader", || ALL.into_iter().find(leads));
+    let (discarded, right) = ((wrong + 1) % 3, (wrong + 2) % 3);
+    let sum = it.miscount(wrong, "a");
+
+    // Without a majority, the first discard may have to wait for the second.
+    let mut first = it.begin(discarded, "discard a").unwrap();
+    it.await_log(&ALL, "replicas have different state hashes");
+    assert_eq!(it.number(right, "get a"), sum);
+    assert_eq!(it.ask(wrong, "discard a"), "ok");
+
+    assert_eq!(first.next().unwrap().unwrap(), "ok");
+    assert_eq!(ALL.map(|member| it.number(member, "get a")), [sum; 3]);
 }
 
 #[test]

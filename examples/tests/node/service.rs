@@ -2,7 +2,7 @@
 
 use crate::temporary::{PATIENCE, POLL_INTERVAL, TempDir, WAIT, free_address, free_url};
 use quorate_test_support::process::Process;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
@@ -79,11 +79,16 @@ impl Service {
     }
 
     pub fn send(&self, member: usize, line: &str) -> std::io::Result<String> {
+        let reply = self.begin(member, line)?.next();
+        reply.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()))
+    }
+
+    /// Sends a command line, and does not wait for the reply.
+    pub fn begin(&self, member: usize, line: &str) -> std::io::Result<Lines<BufReader<TcpStream>>> {
         let mut stream = TcpStream::connect(self.addresses[member])?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(format!("{line}\n").as_bytes())?;
-        let reply = BufReader::new(stream).lines().next();
-        reply.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()))
+        Ok(BufReader::new(stream).lines())
     }
 
     /// Sends a command line to a member and returns the reply. Retries while the member is starting

@@ -245,6 +245,7 @@ async fn answer<const V: u32>(
             let to = NodeId(u64::from_str_radix(words[2], 16)?);
             group().await?.transfer_leadership(to).await.is_ok().to_string()
         }
+        "leads" => (group().await?.leader() == Some(node.id())).to_string(),
         "id" => node.id().to_string(),
         "voters" => {
             let listed = node.members().await?.iter().filter(|it| !it.is_learner).count();

@@ -39,6 +39,7 @@ pub struct Known {
     /// Whether any read has been refused with `Diverged`.
     pub is_miscount_found: bool,
     pub imports: u64,
+    pub discards: u64,
     numbers: u64,
 }
 
@@ -112,6 +113,7 @@ impl Caller {
         lock(&self.bugs).discarding.insert(replica.clone());
         group.discard_replica().await?;
         lock(&self.bugs).discarding.remove(&replica);
+        lock(&self.known).discards += 1;
         Ok(())
     }
 

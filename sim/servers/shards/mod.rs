@@ -4,6 +4,7 @@
 //! No member may stop, no wrong or incomplete state may be copied, and a right replica must survive.
 
 mod calls;
+mod calm;
 mod machine;
 
 use super::application::process::{self, Orders};
@@ -60,7 +61,10 @@ pub async fn run(world: &Arc<World>) -> Checked {
     load.abort();
 
     nemesis::heal(world).await;
-    shards.recover(&client).await
+    shards.recover(&client).await?;
+
+    shards.discard_when_idle(&client).await?;
+    if miscounts { Ok(()) } else { shards.discard_beside_a_miscount(&client).await }
 }
 
 impl Shards {
@@ -114,14 +118,10 @@ impl Shards {
     fn operate(&self, client: &Client, host: usize, miscounts: bool) {
         let name = [EVERYWHERE, PLACED][client.draw(2) as usize];
         let is_found = lock(&self.known).is_miscount_found;
-        let mut bugs = lock(&self.bugs);
 
         // Only a majority can tell which replica is wrong, so the three stay until all have the command.
-        let has_applied =
-            |position, host| bugs.applied.get(&(host, PLACED.into())) >= Some(&position);
-        let is_decidable = bugs.miscounted.is_some_and(|(_, position)| {
-            client.world.hosts().all(|host| has_applied(position, host))
-        });
+        let is_decidable = self.have_all_applied_the_miscount(client);
+        let mut bugs = lock(&self.bugs);
 
         // A failed replica has no hash, so one right replica must work until the miscount is found.
         let hosts = client.world.plan.members;
@@ -142,6 +142,12 @@ impl Shards {
             7 => self.orders.give(host, Order::Copy),
             _ => {}
         }
+    }
+
+    fn have_all_applied_the_miscount(&self, client: &Client) -> bool {
+        let bugs = lock(&self.bugs);
+        let Some((_, position)) = bugs.miscounted else { return false };
+        client.world.hosts().all(|host| bugs.applied.get(&(host, PLACED.into())) >= Some(&position))
     }
 
     /// Deploys a binary without bugs, after which every replica must become right.

@@ -30,8 +30,8 @@ const SAMPLES_KEPT_MAX: usize = 64;
 /// Maximum number of sampled hashes per message; older ones are left out. That loses nothing,
 /// because a replica that has diverged also differs in all later hashes.
 const SAMPLES_SENT_MAX: usize = 16;
-/// Number of batches whose hashes a leader keeps besides the samples. A move would otherwise wait for the next
-/// sample, which takes long under a light and steady load.
+/// Number of batches whose hashes a leader keeps besides the samples. A move or a snapshot would otherwise wait
+/// for the next sample, which takes long under a light and steady load.
 const BATCHES_KEPT_MAX: usize = 64;
 /// How long to wait for more replicas to form a majority before reporting a mismatch without naming
 /// a member, at the default election timeout.
@@ -187,7 +187,7 @@ pub struct HashCheck {
     /// The applied index, and the state's hash there.
     current: (LogIndex, u64),
     history: HashHistory,
-    /// The hashes after the latest batches, once `keep_batches` has asked for them.
+    /// The hashes after the latest batches, but for the newest. Only a leader with followers keeps them.
     batches: VecDeque<(LogIndex, u64)>,
     /// The applied index and the time at which this replica last sent its hashes to the leader.
     sent_index: LogIndex,
@@ -226,31 +226,23 @@ impl HashCheck {
 
     pub fn on_applied(&mut self, index: LogIndex, hash: u64, sampled: Vec<(LogIndex, u64)>) {
         self.current = (index, hash);
-        if hash != UNKNOWN_HASH {
-            self.history.add(sampled, self.current);
+        if hash == UNKNOWN_HASH {
+            return;
         }
 
-        if !self.batches.is_empty() {
+        if hash != 0 && !self.peers.others.is_empty() {
             if self.batches.len() == BATCHES_KEPT_MAX {
                 self.batches.pop_front();
             }
             self.batches.push_back(self.history.newest);
         }
-    }
-
-    /// Begins or ends keeping the hash of each batch, for `standing`.
-    pub fn keep_batches(&mut self, keeps: bool) {
-        if !keeps {
-            self.batches = VecDeque::new();
-        } else if self.batches.is_empty() {
-            self.batches.push_back(self.history.newest);
-        }
+        self.history.add(sampled, self.current);
     }
 
     /// Discards the hashes of a state that a snapshot has replaced.
     pub fn forget_own(&mut self) {
         self.history = HashHistory::default();
-        self.keep_batches(false);
+        self.batches = VecDeque::new();
     }
 
     pub fn on_report(&mut self, from: NodeId, hashes: Vec<(LogIndex, u64)>) {
@@ -260,7 +252,7 @@ impl HashCheck {
     /// Discards the hashes exchanged with other replicas, which may be stale.
     pub fn reset(&mut self) {
         self.peers = PeerHashes::default();
-        self.keep_batches(false);
+        self.batches = VecDeque::new();
         self.sent_index = LogIndex::ZERO;
         self.sent_ms = 0;
     }
@@ -315,7 +307,7 @@ impl HashCheck {
         }
         let Some(other) = self.peers.others.get(&member) else { return Standing::Unknown };
 
-        let batch = self.batches.iter().find(|(index, _)| *index == other.newest.0);
+        let batch = self.batches.iter().rfind(|(index, _)| *index == other.newest.0);
         let compared = batch.map(|&(index, hash)| (index, hash == other.newest.1));
         match compared.or_else(|| self.history.compare(other)) {
             _ if other.is_empty() => Standing::Empty,
@@ -323,6 +315,35 @@ impl HashCheck {
             Some((_, false)) => Standing::Differs,
             Some((index, true)) if index >= since => Standing::Matches,
             _ => Standing::Unknown,
+        }
+    }
+
+    /// Compares this leader's replica with those of the voters that work, at `since` or later, before it is
+    /// copied to `recipient`. It matches if a majority agrees, or no voter is left to say otherwise.
+    pub fn own_standing(
+        &self,
+        facts: &Facts,
+        group: &GroupState,
+        recipient: NodeId,
+        since: LogIndex,
+    ) -> Standing {
+        let voters = &group.conf.voters;
+        let is_witness = |id: &NodeId| {
+            let is_heard = *id == facts.node() || facts.works(*id);
+            is_heard && *id != recipient && !self.outvoted(group).contains(id)
+        };
+        let witnesses = voters.iter().copied().filter(is_witness);
+        let standings = Vec::from_iter(witnesses.map(|id| self.standing(facts, id, since)));
+
+        let matching = standings.iter().filter(|it| **it == Standing::Matches).count();
+        if 2 * matching > voters.len() {
+            Standing::Matches
+        } else if standings.contains(&Standing::Differs) {
+            Standing::Differs
+        } else if standings.contains(&Standing::Unknown) {
+            Standing::Unknown
+        } else {
+            Standing::Matches
         }
     }
 
@@ -373,7 +394,7 @@ impl HashCheck {
             return false;
         }
 
-        let wait_ms = facts.config.scaled_ms(MAJORITY_WAIT_MS);
+        let wait_ms = majority_wait_ms(facts);
         let is_new = self.current.1 != 0 && facts.now_ms < group.led_since_ms + wait_ms;
         self.peers.diverged.contains(&facts.node())
             || self.peers.undecided_since_ms.is_some()
@@ -440,7 +461,7 @@ impl HashCheck {
         let mut members = group.conf.members();
         members.retain(|id| !group.conf.learners.contains(id) || has_state(id));
 
-        let wait_ms = facts.config.scaled_ms(MAJORITY_WAIT_MS);
+        let wait_ms = majority_wait_ms(facts);
         self.peers.find_mismatch(facts.node(), &self.history, &members, facts.now_ms, wait_ms)
     }
 
@@ -459,6 +480,10 @@ impl HashCheck {
         };
         *diverged = diverged.iter().copied().filter(|id| !is_cleared(id)).collect();
     }
+}
+
+pub fn majority_wait_ms(facts: &Facts) -> u64 {
+    facts.config.scaled_ms(MAJORITY_WAIT_MS)
 }
 
 /// Returns the shortest time between two reports of a non-root group, of which there may be thousands.

@@ -123,6 +123,7 @@ pub struct Core<M: StateMachine> {
     trimmer: trim::Trimmer,
     fetches: snapshots::Fetches,
     backoffs: snapshots::Backoffs,
+    unchecked_offers: snapshots::UncheckedOffers,
     repair: repair::Repair,
     positions: wal_positions::WalPositions,
     upgrade: upgrade::Upgrade,

@@ -1,5 +1,6 @@
 //! What a member reports about damage and its repair.
 
+use crate::types::failure::FailureKind;
 use crate::types::{GroupId, LogIndex, NodeId, ReplicaFailure};
 use std::fmt;
 use std::path::PathBuf;
@@ -142,6 +143,9 @@ impl RepairEvent {
     pub fn level(&self) -> tracing::Level {
         use RepairEvent::*;
         match self {
+            ReplicaFailed(_, failure) if failure.kind == FailureKind::Discarded => {
+                tracing::Level::WARN
+            }
             ReplicaFailed(..) => tracing::Level::ERROR,
             FailureEnded(_) => tracing::Level::INFO,
             EntryMissing { .. } | StillDamaged(_) | FileDeleted(_) | PeerOutdated(_) => {

@@ -141,7 +141,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// On a follower, sends the replica's hashes to the leader. On the leader, compares the hashes
-    /// and raises CORRUPT on a mismatch.
+    /// and raises CORRUPT on a mismatch. A failed replica reports even while it fetches a snapshot, because
+    /// the leader may be withholding that on account of its last hash.
     pub(super) fn compare_replicas(&mut self, group: GroupId) {
         let entry = self.groups.get_mut(&group).expect("this member hosts the group");
         let has_failed = self.repair.failures.contains(group);
@@ -150,7 +151,7 @@ impl<M: StateMachine> Core<M> {
                 self.on_mismatch(group, finding);
             }
             self.announce_wrong_replicas(group);
-        } else if !self.fetches.contains(group)
+        } else if (has_failed || !self.fetches.contains(group))
             && let Some(report) = entry.hashes.take_report(&self.facts, &entry.state, has_failed)
         {
             let leader = entry.state.leader();

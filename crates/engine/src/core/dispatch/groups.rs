@@ -181,7 +181,6 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn lead_move(&mut self, group: GroupId, placement: &Placement) {
-        self.group_mut(group).hashes.keep_batches(placement.is_moving());
         if !placement.is_moving() {
             if self.moves.forget(group) {
                 self.leadership.transfers.queue_reviews([group]);

@@ -93,6 +93,7 @@ impl<M: StateMachine> Core<M> {
             trimmer: Default::default(),
             fetches: Default::default(),
             backoffs: Default::default(),
+            unchecked_offers: Default::default(),
             repair: Repair::new(config.origin, damaged),
             positions: Default::default(),
             upgrade: Default::default(),

@@ -6,8 +6,9 @@ use crate::core::Core;
 use crate::core::Group;
 use crate::core::effect::Effect;
 use crate::core::events::Event;
+use crate::core::hash_check;
 use crate::core::repair::{Refusal, Subject, answer_entry_request, send_entries};
-use crate::core::snapshots::Fetches;
+use crate::core::snapshots::{Fetches, Release};
 use crate::effects::jobs::StoreJob;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::evicting_map::EvictingMap;
@@ -216,6 +217,7 @@ impl<M: StateMachine> Core<M> {
         let leads = |group| self.groups.get(&group).is_some_and(Group::leads);
         let is_damaged = |group| self.repair.store.is_damaged(group);
         self.backoffs.tick(self.facts.now_ms, leads, is_damaged, &mut self.decisions);
+        self.review_offers();
 
         self.repair.scrubber.tick(&self.facts, self.shutdown.is_leaving(), &mut self.decisions);
         self.repair.report(&self.facts, &mut self.decisions);
@@ -387,6 +389,9 @@ impl<M: StateMachine> Core<M> {
         to: NodeId,
         meta: Option<SnapshotMeta>,
     ) {
+        if let Some(meta) = &meta {
+            self.note_offer(group, to, meta.index);
+        }
         if self.repair.resyncs.on_pinned(group, to, meta.as_ref(), &mut self.decisions) {
             return;
         }
@@ -400,8 +405,41 @@ impl<M: StateMachine> Core<M> {
         self.facts.host.step(group, Input::SnapshotReady { to, meta });
     }
 
-    /// Passes a peer's request for a chunk to the store worker.
+    /// Makes a leader's snapshot wait for a comparison. A group that has quiesced has had one.
+    fn note_offer(&mut self, group: GroupId, to: NodeId, index: LogIndex) {
+        if self.groups.get(&group).is_some_and(Group::leads) && self.facts.host.is_awake(group) {
+            let until_ms = self.facts.now_ms + hash_check::majority_wait_ms(&self.facts);
+            self.unchecked_offers.add(group, to, index, until_ms);
+        } else {
+            self.unchecked_offers.remove(group, to);
+        }
+    }
+
     pub(super) fn on_chunk_requested(&mut self, from: NodeId, fetch: SnapshotFetch) {
+        match self.unchecked_offers.withhold(from, fetch) {
+            Some(fetch) => self.serve_chunk(from, fetch),
+            None => self.review_offers(),
+        }
+    }
+
+    fn review_offers(&mut self) {
+        let standing = |group, to, index| {
+            let Group { state, hashes, .. } = self.groups.get(&group).filter(|it| it.leads())?;
+            Some(hashes.own_standing(&self.facts, state, to, index))
+        };
+
+        for release in self.unchecked_offers.review(self.facts.now_ms, standing) {
+            match release {
+                Release::Serve(to, fetch) => self.serve_chunk(to, fetch),
+                Release::Refuse(to, SnapshotFetch { group, id, meta_index, .. }) => {
+                    self.send(to, NodeMessage::SnapshotGone { group, id, meta_index })
+                }
+            }
+        }
+    }
+
+    /// Passes a peer's request for a chunk to the store worker.
+    fn serve_chunk(&mut self, from: NodeId, fetch: SnapshotFetch) {
         let SnapshotFetch { group, id, meta_index, .. } = fetch;
         if self.extension.is_diverged(group) {
             self.send(from, NodeMessage::SnapshotGone { group, id, meta_index });

@@ -11,6 +11,8 @@ use crate::types::group::ROOT_GROUP_NAME;
 use crate::types::{GroupId, LogIndex, Term};
 use std::path::Path;
 
+const NAMES_SHOWN_MAX: usize = 10;
+
 #[derive(Debug)]
 pub struct SavedGroup {
     part: Part,
@@ -30,11 +32,16 @@ impl SavedGroup {
         let listed = listed.map(|(group, _, replicas)| (*group, *replicas));
         let listed = listed.or((name == ROOT_GROUP_NAME).then_some((GroupId::ROOT, 0)));
 
+        let is_saved = |id: &GroupId| parts.iter().any(|part| part.position.group == *id);
+        let others = manifest.groups.iter().filter(|(id, ..)| is_saved(id));
+        let others = Vec::from_iter(others.map(|(_, name, _)| name).take(NAMES_SHOWN_MAX));
+        let reason =
+            format!("it does not have the group {name:?}. Its named groups include {others:?}");
+
         let saved = listed.and_then(|(group, replicas)| {
             let part = parts.into_iter().find(|part| part.position.group == group)?;
             Some(SavedGroup { part, replicas })
         });
-        let reason = format!("it does not have the group {name:?}");
         saved.ok_or(BackupError::Invalid { path: path.into(), reason })
     }
 
