@@ -68,6 +68,8 @@ pub struct Judge {
     pub(super) detours: BTreeSet<(GroupId, u64)>,
     /// The times in which a replica has failed, by group and member.
     failures: Vec<(GroupId, usize, Range<u64>)>,
+    /// By group and recipient, the time from the first offer of each Raft snapshot until its installation.
+    pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
     pub is_masking_judged: bool,
 }
@@ -86,6 +88,7 @@ impl Judge {
             late_arrivals: BTreeMap::new(),
             detours: BTreeSet::new(),
             failures: Vec::new(),
+            snapshots: BTreeMap::new(),
             is_masking_judged: true,
         }
     }
@@ -163,6 +166,19 @@ impl Judge {
     pub(super) fn had_failed(&self, group: GroupId, from_us: u64, until_us: u64) -> bool {
         let mut times = self.failures.iter().filter(|it| it.0 == group).map(|it| &it.2);
         times.any(|time| time.start <= until_us && from_us < time.end)
+    }
+
+    pub fn on_snapshot_offered(&mut self, now_us: u64, group: GroupId, member: usize) {
+        let transfers = self.snapshots.entry((group, member)).or_default();
+        if transfers.last().is_none_or(|last| last.end <= now_us) {
+            transfers.push(now_us..u64::MAX);
+        }
+    }
+
+    pub fn on_snapshot_installed(&mut self, now_us: u64, group: GroupId, member: usize) {
+        if let Some(last) = self.snapshots.get_mut(&(group, member)).and_then(|it| it.last_mut()) {
+            last.end = last.end.min(now_us);
+        }
     }
 
     /// Records the priority for leadership with which `member` has started.

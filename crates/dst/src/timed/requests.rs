@@ -9,12 +9,15 @@ use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use quorate_engine::types::GroupId;
+use std::ops::Range;
 
 /// A new cluster accepts writes only once its root group has a leader and has registered the members. That
 /// takes at most this many election timeouts, and no fault begins earlier.
 pub(super) const FORMING_ELECTIONS: u64 = 3;
 /// A fetch is repeated after two election timeouts without an answer, and then takes its own time.
 const REFETCH_ELECTIONS: u64 = 3;
+/// A leader waits up to three election timeouts for the voters' hashes before it sends a snapshot.
+const SNAPSHOT_ELECTIONS: u64 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestEnd {
@@ -156,7 +159,7 @@ impl Judge {
                 continue;
             }
 
-            let ready_us = self.refetched_at_us(request, &paths);
+            let ready_us = self.refetched_at_us(request, &paths).max(self.installed_at_us(request));
             let start_us = from_us.max(self.settled_at_us(request, tenure)).max(ready_us);
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
@@ -188,6 +191,23 @@ impl Judge {
         // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
         let mut overlapping = self.tenures[&group].iter().filter(|it| began_us < it.until_us);
         overlapping.any(|it| !paths.stays_in_touch(member, it.member))
+    }
+
+    /// Returns whether such a write has in fact met a snapshot at its member.
+    fn is_hidden_by_snapshot(&self, request: &Request) -> bool {
+        let paths = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
+        self.snapshots_met(request).next().is_some() && self.may_be_lost(request, &paths)
+    }
+
+    fn snapshots_met(&self, request: &Request) -> impl Iterator<Item = &Range<u64>> {
+        let transfers = self.snapshots.get(&(request.group, request.member)).into_iter().flatten();
+        transfers.filter(|it| it.start <= request.ended_us && request.began_us <= it.end)
+    }
+
+    /// Returns when a snapshot for the request's member was installed, or should have been.
+    fn installed_at_us(&self, request: &Request) -> u64 {
+        let limit_us = SNAPSHOT_ELECTIONS * self.timing.election_us;
+        self.snapshots_met(request).map(|it| it.end.min(it.start + limit_us)).max().unwrap_or(0)
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells
@@ -252,7 +272,8 @@ impl Judge {
         let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
         let paths = self.paths(Standard::BestQuorum, from_us, until_us);
 
-        if paths.faults.iter().all(|it| it.fault == Fault::CrashLoop) {
+        let is_only_crash_loop = paths.faults.iter().all(|it| it.fault == Fault::CrashLoop);
+        if is_only_crash_loop || self.is_hidden_by_snapshot(request) {
             return Ok(());
         }
 
@@ -282,7 +303,8 @@ impl Judge {
         let tenures = self.tenures.get(&request.group).into_iter().flatten();
         let changed_us = tenures.map(|it| it.from_us).filter(|it| *it <= until_us).max();
         let settled_us = changed_us.map_or(0, |it| it + self.timing.election_us);
-        let start_us = from_us.max(self.masked_at_us(until_us)).max(settled_us);
+        let ready_us = settled_us.max(self.installed_at_us(request));
+        let start_us = from_us.max(self.masked_at_us(until_us)).max(ready_us);
 
         let cause = match self.is_stopped_by_store(request) {
             true => "the leader's store is hung",

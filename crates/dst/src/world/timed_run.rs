@@ -248,6 +248,18 @@ impl<A: Application> World<A> {
         }
     }
 
+    pub(super) fn time_snapshot_offer(&mut self, group: GroupId, to: NodeId) {
+        if let (Some(to), Some(run)) = (self.index_of(self.cluster, to), &mut self.timed) {
+            run.judge.on_snapshot_offered(self.now_us, group, to);
+        }
+    }
+
+    pub(super) fn time_snapshot(&mut self, m: usize, group: GroupId) {
+        if let Some(run) = &mut self.timed {
+            run.judge.on_snapshot_installed(self.now_us, group, m);
+        }
+    }
+
     /// Records that a call has passed a point on its way.
     pub(super) fn time_stage(&mut self, call: CallId, stage: &'static str) {
         if let Some(run) = &mut self.timed {

@@ -480,7 +480,8 @@ impl<A: Application> World<A> {
     /// violation, and records the event for coverage.
     pub(crate) fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
         match event {
-            EngineEvent::SnapshotOffered { group, meta, .. } => {
+            EngineEvent::SnapshotOffered { group, to, meta } => {
+                self.time_snapshot_offer(*group, *to);
                 let pinned = &mut self.live(m).pinned;
                 pinned.insert(*group, meta.index);
                 if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
@@ -489,6 +490,7 @@ impl<A: Application> World<A> {
             }
             EngineEvent::SnapshotInstalled { group, meta } => {
                 self.report.snapshots += 1;
+                self.time_snapshot(m, *group);
                 self.report.coverage.reached("snapshot-installed");
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
