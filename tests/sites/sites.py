@@ -29,6 +29,8 @@ class Sites(threading.Thread):
         super().__init__(daemon=True)
         self.round_trip_ms = round_trip_ms
         self.lost: set[int] = set()
+        # Decides for each packet, by its source and target.
+        self.drops: Callable[[int, int], bool] = lambda source, target: False
         self.devices: dict[int, int] = {}
         self.holders: dict[int, subprocess.Popen[bytes]] = {}
         for site in (1, 2, 3, HERE):
@@ -70,7 +72,7 @@ class Sites(threading.Thread):
             for device in select.select(self.devices.values(), [], [], wait)[0]:
                 packet = os.read(device, 1 << 16)
                 source, target = addresses.get(packet[12:16]), addresses.get(packet[16:20])
-                if source and target and not self.lost & {source, target}:
+                if source and target and not self.lost & {source, target} and not self.drops(source, target):
                     due = time.monotonic() + self.round_trip_ms(source, target) / 2000
                     heapq.heappush(in_flight, (due, next(order), target, packet))
             while in_flight and in_flight[0][0] <= time.monotonic():
