@@ -25,10 +25,10 @@ from failover import counted
 from migration import CONTROLLERS, leaders
 from rollouts import Rollouts
 
-REPOSITORY = Path(__file__).resolve().parents[3]
-sys.path.append(str(REPOSITORY / "tests/sites"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "sites"))
 from sites import Sites, host, initial_cluster
 
+REPOSITORY = Path(__file__).resolve().parents[3]
 HUNG_MS = 3_600_000
 METRICS = ["etcd_requests_total", "etcd_request_errors_total"]
 
