@@ -26,6 +26,8 @@ const ENDPOINTS_MAX: usize = 32;
 const ACCESS_BYTES_MAX: usize = 512 << 10;
 /// The minor versions of etcd 3 whose behaviour a migration is tested with.
 const MINOR_VERSIONS: std::ops::RangeInclusive<u32> = 4..=7;
+/// Only delays an answer, so it need not grow with the timeouts.
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     let invalid = |why: &str| Err(Status::invalid_argument(format!("quorate: {why}")));
@@ -64,6 +66,25 @@ fn access_of(request: pb::MigrationStartRequest) -> Result<Access, Status> {
     }
 }
 
+/// Returns whether the cluster has `version`. A new cluster serves for a moment before its first
+/// version is in force, so this waits if this member has prepared for it.
+async fn reaches_version(root: &NodeHandle, version: ClusterVersion) -> bool {
+    // The refusal should reach the client before its own deadline.
+    let deadline = root.now() + root.request_timeout() / 2;
+
+    while root.cluster_state().version < version {
+        let is_imminent = root.upgrade_status().await.is_ok_and(|status| {
+            let own = status.members.get(&root.member_id()).and_then(|member| member.report);
+            status.cluster_version >= version || own.is_some_and(|own| own.prepared >= version)
+        });
+        if !is_imminent || root.now() >= deadline {
+            return false;
+        }
+        root.sleep_until(root.now() + VERSION_POLL_INTERVAL).await;
+    }
+    true
+}
+
 /// Checks whether `target` can follow the source in `request`. `target` is `None` for a keyspace that
 /// does not exist yet.
 pub(crate) async fn check(
@@ -73,7 +94,7 @@ pub(crate) async fn check(
 ) -> Result<(Arc<Access>, pb::MigrationCheckResponse), Status> {
     let has_all_keyspaces = request.all_keyspaces;
     let access = Arc::new(access_of(request)?);
-    if root.cluster_state().version < ClusterVersion::V3 {
+    if !reaches_version(root, ClusterVersion::V3).await {
         return Err(refuse(
             "following another cluster needs cluster version 3. Upgrade all members, and run \
              \"quorate ctl upgrade finalize\"",
