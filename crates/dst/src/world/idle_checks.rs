@@ -10,7 +10,7 @@ use crate::kit::raft::Checked;
 use crate::plan::MS;
 use crate::world::Application;
 use crate::{ensure, rule};
-use quorate_engine::types::{GroupId, Term};
+use quorate_engine::types::{GroupId, NodeId, Term};
 use std::collections::BTreeMap;
 
 /// The idle checks cover only the members that take a checkpoint after at most this many
@@ -67,6 +67,7 @@ impl<A: Application> World<A> {
         };
         let moves_before = placements(self);
         let due_us = self.postponed_transfers();
+        let alarmed = self.alarmed_replicas();
         let fragile = Vec::from_iter(self.groups().into_iter().filter(|it| self.is_fragile(*it)));
         let idle_ms = |world: &World<A>, m: usize| {
             let live = world.slots[m].live.as_ref();
@@ -111,9 +112,13 @@ impl<A: Application> World<A> {
             terms.retain(|group, _| due_us.get(group).is_none_or(|due_us| *due_us > self.now_us));
             terms.retain(|group, _| !fragile.contains(group));
         }
-        // A member that was impaired gets its share of the keyspaces back at some later review.
+        // A member that was impaired gets its share of the keyspaces back at some later review. So does
+        // one whose alarm has been disarmed meanwhile.
         for (group, term) in &mut terms {
-            if now.get(group) == Some(&Term(term.0 + 1)) && self.is_led_by_recovered(*group) {
+            let leader = self.leader_of(*group).map(|m| (*group, self.slots[m].node));
+            let has_recovered =
+                self.is_led_by_recovered(*group) || leader.is_some_and(|it| alarmed.contains(&it));
+            if now.get(group) == Some(&Term(term.0 + 1)) && has_recovered {
                 *term = now[group];
             }
         }
@@ -127,6 +132,19 @@ impl<A: Application> World<A> {
             "the terms changed from {terms:?} to {now:?} without any fault"
         );
         Ok(())
+    }
+
+    /// Returns the replicas for which their leader knows of an alarm.
+    fn alarmed_replicas(&self) -> Vec<(GroupId, NodeId)> {
+        let mut alarmed = Vec::new();
+        for group in self.groups() {
+            let leader = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref());
+            let Some(state) = leader.and_then(|live| live.member.core.group(group)) else {
+                continue;
+            };
+            alarmed.extend(state.alarms().iter().map(|(member, _)| (group, *member)));
+        }
+        alarmed
     }
 
     fn is_led_by_recovered(&self, group: GroupId) -> bool {
