@@ -22,6 +22,7 @@ pub struct LogCounts {
     /// For each machine, its latest report of a damaged log entry that it cannot repair yet.
     missing_entries: Mutex<BTreeMap<usize, String>>,
     transfers: Mutex<Vec<Transfer>>,
+    snapshots: Mutex<Vec<SnapshotStep>>,
 }
 
 /// A transfer of leadership that a member has begun.
@@ -31,6 +32,20 @@ pub struct Transfer {
     pub is_named: bool,
     /// The ID of the next leader.
     pub to: String,
+}
+
+/// The offer or the installation of a Raft snapshot.
+pub struct SnapshotStep {
+    pub at_us: u64,
+    pub is_named: bool,
+    pub kind: SnapshotStepKind,
+}
+
+pub enum SnapshotStepKind {
+    /// With the recipient's ID.
+    Offered(String),
+    /// With the recipient's machine.
+    Installed(usize),
 }
 
 impl LogCounts {
@@ -52,6 +67,10 @@ impl LogCounts {
     }
     pub fn take_transfers(&self) -> Vec<Transfer> {
         std::mem::take(&mut lock(&self.transfers))
+    }
+    /// Returns and forgets the steps of snapshots since the last call.
+    pub fn take_snapshots(&self) -> Vec<SnapshotStep> {
+        std::mem::take(&mut lock(&self.snapshots))
     }
     /// Returns the number of cluster ID mismatches that `host` has logged.
     pub fn refused_by(&self, host: usize) -> u64 {
@@ -95,13 +114,23 @@ impl Subscriber for Log {
         {
             lock(&self.log_counts.missing_entries).insert(host, line.message.clone());
         }
+
+        let (at_us, is_named) = (self.recorder.now_us(), line.fields.contains(" keyspace="));
         if let Some((_, to)) = line.message.split_once(" starts to transfer leadership to ") {
-            let (at_us, is_named) = (self.recorder.now_us(), line.fields.contains(" keyspace="));
             lock(&self.log_counts.transfers).push(Transfer { at_us, is_named, to: to.to_owned() });
         }
-        if line.message == "applied snapshot" {
-            self.log_counts.installs.fetch_add(1, Ordering::Relaxed);
-        }
+
+        let snapshot = match line.message.as_str() {
+            "sending merged snapshot" => line.field("to").map(SnapshotStepKind::Offered),
+            "applied snapshot" => {
+                self.log_counts.installs.fetch_add(1, Ordering::Relaxed);
+                host.map(SnapshotStepKind::Installed)
+            }
+            _ => None,
+        };
+        let step = snapshot.map(|kind| SnapshotStep { at_us, is_named, kind });
+        lock(&self.log_counts.snapshots).extend(step);
+
         self.recorder.note(|| {
             let who = host.map_or_else(|| "-".to_owned(), |host| host.to_string());
             format!("{who} logs {}: {}{}", event.metadata().level(), line.message, line.fields)
@@ -114,6 +143,14 @@ impl Subscriber for Log {
 struct Line {
     message: String,
     fields: String,
+}
+
+impl Line {
+    /// Returns the value of a field, up to its first space.
+    fn field(&self, name: &str) -> Option<String> {
+        let (_, rest) = self.fields.split_once(&format!(" {name}="))?;
+        rest.split(' ').next().map(str::to_owned)
+    }
 }
 
 impl Visit for Line {

@@ -13,6 +13,7 @@ mod requests;
 mod tokens;
 mod watches;
 
+use super::log_capture::{SnapshotStep, SnapshotStepKind};
 use super::retry::Client;
 use super::rpc::Channel;
 use super::select::{First, race};
@@ -169,18 +170,35 @@ impl TimedRun {
         }
     }
 
-    /// Tells the judge of the transfers, hung members and leaders since the last call.
+    /// Tells the judge of the transfers, snapshots, hung members and leaders since the last call.
     fn observe(&self) -> Checked {
         let (world, mut judge) = (&self.world, lock(&self.judge));
         faults::observe_members(world, &mut judge);
 
-        for transfer in world.log_counts.take_transfers() {
-            let group = if transfer.is_named { self.keyspace.group } else { GroupId::ROOT };
-            let is_target = |host: &usize| {
-                world.with(*host, |it| it.member.is_some_and(|id| id.to_string() == transfer.to))
+        let group = |is_named| if is_named { self.keyspace.group } else { GroupId::ROOT };
+        let host_of = |id: &str| {
+            let has_id = |host: &usize| {
+                world.with(*host, |it| it.member.is_some_and(|own| own.to_string() == id))
             };
-            if let Some(to) = world.hosts().find(is_target) {
-                judge.on_transfer(transfer.at_us, group, to);
+            world.hosts().find(has_id)
+        };
+
+        for transfer in world.log_counts.take_transfers() {
+            if let Some(to) = host_of(&transfer.to) {
+                judge.on_transfer(transfer.at_us, group(transfer.is_named), to);
+            }
+        }
+
+        for SnapshotStep { at_us, is_named, kind } in world.log_counts.take_snapshots() {
+            match kind {
+                SnapshotStepKind::Offered(to) => {
+                    if let Some(to) = host_of(&to) {
+                        judge.on_snapshot_offered(at_us, group(is_named), to);
+                    }
+                }
+                SnapshotStepKind::Installed(host) => {
+                    judge.on_snapshot_installed(at_us, group(is_named), host)
+                }
             }
         }
 

@@ -80,6 +80,10 @@ impl Judge {
 
     /// Checks only that the faults explain how long the request has taken.
     pub fn check_wait(&self, request: &Request) -> Checked {
+        if self.cannot_catch_up(request) {
+            return Ok(());
+        }
+
         self.check_duration(request)?;
         if self.is_masking_judged {
             self.check_best_quorum(request)?;
@@ -127,6 +131,18 @@ impl Judge {
             })
         };
         !self.tenures.values().all(has_confirmed)
+    }
+
+    /// Returns whether the request was refused because its member has restarted on a hung store. Its
+    /// memory may then be too small for the writes that it must apply before it is current.
+    fn cannot_catch_up(&self, request: &Request) -> bool {
+        let Request { member, ended_us, .. } = *request;
+        let mut faults = self.faults.begun_by(ended_us);
+        let is_hung = faults.any(|it| it.fault == Fault::HungStore && it.affects(member));
+        let is_refused =
+            matches!(&request.end, RequestEnd::Failed(error) if error.contains("catching up"));
+
+        is_hung && is_refused && self.may_be_catching_up(member, ended_us)
     }
 
     /// Returns the part of the request's time in which its member was present, if there is one.
