@@ -425,7 +425,8 @@ impl<M: StateMachine> Core<M> {
     fn review_offers(&mut self) {
         let standing = |group, to, index| {
             let Group { state, hashes, .. } = self.groups.get(&group).filter(|it| it.leads())?;
-            Some(hashes.own_standing(&self.facts, state, to, index))
+            let has_state = !self.repair.failures.contains(group);
+            has_state.then(|| hashes.own_standing(&self.facts, state, to, index))
         };
 
         for release in self.unchecked_offers.review(self.facts.now_ms, standing) {

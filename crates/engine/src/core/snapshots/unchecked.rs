@@ -19,6 +19,10 @@ struct Offer {
     index: LogIndex,
     waits_until_ms: u64,
     request: Option<SnapshotFetch>,
+    /// The end of the wait does not release a state that has once differed.
+    has_differed: bool,
+    /// Later comparisons concern another state than the one that was offered.
+    is_withdrawn: bool,
 }
 
 /// What to do with a request that was withheld.
@@ -30,7 +34,14 @@ pub enum Release {
 
 impl UncheckedOffers {
     pub fn add(&mut self, group: GroupId, to: NodeId, index: LogIndex, waits_until_ms: u64) {
-        self.0.insert((group, to), Offer { index, waits_until_ms, request: None });
+        let offer = Offer {
+            index,
+            waits_until_ms,
+            request: None,
+            has_differed: false,
+            is_withdrawn: false,
+        };
+        self.0.insert((group, to), offer);
     }
 
     pub fn remove(&mut self, group: GroupId, to: NodeId) {
@@ -47,7 +58,7 @@ impl UncheckedOffers {
     }
 
     /// `standing` compares this member's state at an index for a recipient. It returns `None` if this member
-    /// no longer leads the group, and so gets no reports.
+    /// no longer leads the group or no longer has that state, and so cannot tell.
     pub fn review(
         &mut self,
         now_ms: u64,
@@ -55,10 +66,16 @@ impl UncheckedOffers {
     ) -> Vec<Release> {
         let mut releases = Vec::new();
         self.0.retain(|&(group, to), offer| {
-            match standing(group, to, offer.index) {
-                None => releases.extend(offer.request.take().map(|it| Release::Refuse(to, it))),
-                Some(Standing::Differs) => probe("raft/differing-snapshot-withheld"),
-                Some(Standing::Unknown) if now_ms < offer.waits_until_ms => {}
+            match standing(group, to, offer.index).filter(|_| !offer.is_withdrawn) {
+                None => {
+                    offer.is_withdrawn = true;
+                    releases.extend(offer.request.take().map(|it| Release::Refuse(to, it)));
+                }
+                Some(Standing::Differs) => {
+                    probe("raft/differing-snapshot-withheld");
+                    offer.has_differed = true;
+                }
+                Some(Standing::Unknown) if offer.has_differed || now_ms < offer.waits_until_ms => {}
                 Some(_) => {
                     releases.extend(offer.request.take().map(|it| Release::Serve(to, it)));
                     return false;
@@ -103,18 +120,25 @@ mod tests {
 
     #[test]
     fn the_deadline_ends_the_wait_for_a_report_but_not_a_difference() {
+        let released = requested().review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown));
+        assert_eq!(released, [Release::Serve(PEER, request())]);
+
         let mut offers = requested();
         assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Differs)), []);
+        assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown)), []);
 
-        let released = offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown));
+        let released = offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Matches));
         assert_eq!(released, [Release::Serve(PEER, request())]);
     }
 
     #[test]
-    fn a_former_leader_refuses_every_request() {
+    fn a_former_leader_refuses_every_request_even_if_it_leads_again() {
         let mut offers = requested();
-        for now_ms in [0, DEADLINE_MS] {
-            assert_eq!(offers.review(now_ms, |_, _, _| None), [Release::Refuse(PEER, request())]);
+        for (now_ms, standing) in
+            [(0, None), (DEADLINE_MS, None), (DEADLINE_MS, Some(Standing::Matches))]
+        {
+            let released = offers.review(now_ms, |_, _, _| standing);
+            assert_eq!(released, [Release::Refuse(PEER, request())]);
             assert_eq!(offers.withhold(PEER, request()), None);
         }
     }
