@@ -231,6 +231,10 @@ impl<const VERSION: u32> Caller<VERSION> {
                     0 => cancel_at(1 + self.client.draw(3), commands.next()).await,
                     _ => Some(commands.next().await),
                 };
+                if let Some(Err(error)) = &next {
+                    world.recorder.note(|| format!("{} group {name} stream: {error:?}", self.host));
+                }
+
                 match next {
                     Some(Ok((_, command))) => {
                         self.history(name, |history| history.saw_command(position, command))?;

@@ -73,7 +73,13 @@ pub async fn run(world: &Arc<World>) -> Checked {
         };
         world.hosts().all(|host| GROUPS.into_iter().all(|name| is_at_end(host, name)))
     };
-    world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all).await?;
+    let waited = world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all);
+    waited.await.inspect_err(|_| {
+        let known = lock(&application.known);
+        let lengths = GROUPS.map(|name| (name, known.groups[name].length()));
+        world.recorder.note(|| format!("- streamed {:?} of {lengths:?}", known.streamed));
+    })?;
+
     world.run_scenario("a replica that differs", Box::pin(application.diverge(&client))).await
 }
 

@@ -311,7 +311,9 @@ impl HashCheck {
         let compared = batch.map(|&(index, hash)| (index, hash == other.newest.1));
         match compared.or_else(|| self.history.compare(other)) {
             _ if other.is_empty() => Standing::Empty,
-            _ if other.newest.1 == 0 => Standing::Matches,
+            // A state can have no hash at first, and one later.
+            _ if other.newest.1 == 0 && other.newest.0 >= since => Standing::Matches,
+            _ if other.newest.1 == 0 => Standing::Unknown,
             Some((_, false)) => Standing::Differs,
             Some((index, true)) if index >= since => Standing::Matches,
             _ => Standing::Unknown,

@@ -423,13 +423,19 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn review_offers(&mut self) {
+        let mut offers = std::mem::take(&mut self.unchecked_offers);
         let standing = |group, to, index| {
             let Group { state, hashes, .. } = self.groups.get(&group).filter(|it| it.leads())?;
             let has_state = !self.repair.failures.contains(group);
             has_state.then(|| hashes.own_standing(&self.facts, state, to, index))
         };
 
-        for release in self.unchecked_offers.review(self.facts.now_ms, standing) {
+        let is_in_doubt = |group| M::Extension::withholds_snapshot(self, group);
+
+        let releases = offers.review(self.facts.now_ms, standing, is_in_doubt);
+        self.unchecked_offers = offers;
+
+        for release in releases {
             match release {
                 Release::Serve(to, fetch) => self.serve_chunk(to, fetch),
                 Release::Refuse(to, SnapshotFetch { group, id, meta_index, .. }) => {

@@ -58,11 +58,13 @@ impl UncheckedOffers {
     }
 
     /// `standing` compares this member's state at an index for a recipient. It returns `None` if this member
-    /// no longer leads the group or no longer has that state, and so cannot tell.
+    /// no longer leads the group or no longer has that state, and so cannot tell. Nothing is released while the
+    /// group `is_in_doubt`, because that doubt ends with the leadership, and the snapshot does not.
     pub fn review(
         &mut self,
         now_ms: u64,
         standing: impl Fn(GroupId, NodeId, LogIndex) -> Option<Standing>,
+        is_in_doubt: impl Fn(GroupId) -> bool,
     ) -> Vec<Release> {
         let mut releases = Vec::new();
         self.0.retain(|&(group, to), offer| {
@@ -76,6 +78,7 @@ impl UncheckedOffers {
                     offer.has_differed = true;
                 }
                 Some(Standing::Unknown) if offer.has_differed || now_ms < offer.waits_until_ms => {}
+                Some(_) if is_in_doubt(group) => {}
                 Some(_) => {
                     releases.extend(offer.request.take().map(|it| Release::Serve(to, it)));
                     return false;
@@ -111,23 +114,24 @@ mod tests {
     #[test]
     fn a_request_waits_for_a_match_and_later_ones_do_not() {
         let mut offers = requested();
-        assert_eq!(offers.review(0, |_, _, _| Some(Standing::Unknown)), []);
+        assert_eq!(offers.review(0, |_, _, _| Some(Standing::Unknown), |_| false), []);
 
-        let released = offers.review(1, |_, _, _| Some(Standing::Matches));
+        let released = offers.review(1, |_, _, _| Some(Standing::Matches), |_| false);
         assert_eq!(released, [Release::Serve(PEER, request())]);
         assert_eq!(offers.withhold(PEER, request()), Some(request()));
     }
 
     #[test]
     fn the_deadline_ends_the_wait_for_a_report_but_not_a_difference() {
-        let released = requested().review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown));
+        let released =
+            requested().review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown), |_| false);
         assert_eq!(released, [Release::Serve(PEER, request())]);
 
         let mut offers = requested();
-        assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Differs)), []);
-        assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown)), []);
+        assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Differs), |_| false), []);
+        assert_eq!(offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Unknown), |_| false), []);
 
-        let released = offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Matches));
+        let released = offers.review(DEADLINE_MS, |_, _, _| Some(Standing::Matches), |_| false);
         assert_eq!(released, [Release::Serve(PEER, request())]);
     }
 
@@ -137,9 +141,16 @@ mod tests {
         for (now_ms, standing) in
             [(0, None), (DEADLINE_MS, None), (DEADLINE_MS, Some(Standing::Matches))]
         {
-            let released = offers.review(now_ms, |_, _, _| standing);
+            let released = offers.review(now_ms, |_, _, _| standing, |_| false);
             assert_eq!(released, [Release::Refuse(PEER, request())]);
             assert_eq!(offers.withhold(PEER, request()), None);
         }
+    }
+
+    #[test]
+    fn a_doubt_that_ends_with_the_leadership_releases_nothing() {
+        let mut offers = requested();
+        assert_eq!(offers.review(0, |_, _, _| Some(Standing::Matches), |_| true), []);
+        assert_eq!(offers.review(1, |_, _, _| None, |_| false), [Release::Refuse(PEER, request())]);
     }
 }
