@@ -66,19 +66,18 @@ pub async fn run(world: &Arc<World>) -> Checked {
     world
         .run_scenario("a write to each group", Box::pin(application.write_to_all(&client)))
         .await?;
+
+    // A stream that has begun after the last commands is further than any that a client has seen.
     let has_streamed_all = || {
         let known = lock(&application.known);
-        let is_at_end = |host, name| {
-            known.streamed.get(&(host, name)).copied() == Some(known.groups[name].length())
+        let is_at_end = |name| {
+            let positions = || world.hosts().map(|host| known.streamed.get(&(host, name)).copied());
+            let end = positions().flatten().fold(known.groups[name].length(), usize::max);
+            positions().all(|position| position == Some(end))
         };
-        world.hosts().all(|host| GROUPS.into_iter().all(|name| is_at_end(host, name)))
+        GROUPS.into_iter().all(is_at_end)
     };
-    let waited = world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all);
-    waited.await.inspect_err(|_| {
-        let known = lock(&application.known);
-        let lengths = GROUPS.map(|name| (name, known.groups[name].length()));
-        world.recorder.note(|| format!("- streamed {:?} of {lengths:?}", known.streamed));
-    })?;
+    world.wait_for(rule!("no-service"), "the streams of commands", has_streamed_all).await?;
 
     world.run_scenario("a replica that differs", Box::pin(application.diverge(&client))).await
 }
