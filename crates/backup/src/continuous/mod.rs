@@ -32,6 +32,7 @@
 //! point leaves the backup consistent.
 
 mod base;
+mod collector;
 mod follower;
 mod format;
 mod format1;

@@ -1,6 +1,7 @@
 //! Selects a history and a state within it, and downloads the objects needed to restore that state.
 
-use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name, UNMATCHED};
+use super::collector::Collector;
+use super::format::{Change, DEFAULT, KeyspaceState, Name, UNMATCHED};
 use super::history::{History, Run, histories};
 use super::prepared::{KeyspaceReport, Part, Prepared, Report, Spool, original_groups};
 use super::selection::{Selection, Target};
@@ -421,45 +422,11 @@ async fn download(
     }
     report.time_ms = report.keyspaces.iter().map(|report| report.time_ms).max().unwrap_or(0);
 
-    let mut spool = Spool::create(location)?;
-    let mut unreadable = None;
-    for (name, _) in segments {
-        // A damaged segment is an error only if it held a revision that no other segment has.
-        let segment = match history.read(location, name).await {
-            Err(error @ Error::Damaged(_)) => {
-                probe("backup/damaged-segment-skipped");
-                unreadable.get_or_insert(error);
-                continue;
-            }
-            segment => segment?,
-        };
-        let mut batches = BTreeMap::<usize, Vec<Change>>::new();
-        for record in segment.records {
-            // If two backup processes ran concurrently, a revision may be recorded twice. Skip
-            // duplicates by accepting only each keyspace's next revision.
-            if let Some(Entry::Change(change)) = record.entry
-                && let Some((part, reached)) = wanted.get_mut(&(record.keyspace, change.chain))
-                && change.revision == *reached + 1
-                && change.revision <= parts[*part].target.revision
-            {
-                *reached += 1;
-                batches.entry(*part).or_default().push(change);
-            }
-        }
-        for (part, changes) in batches {
-            parts[part].extents.push(spool.append(changes)?);
-        }
-    }
-    for (part, reached) in wanted.into_values() {
-        if reached < parts[part].target.revision {
-            probe("backup/missing-revision-refused");
-            let cause = unreadable.map(|error| format!(": {error}")).unwrap_or_default();
-            let (revision, name) = (reached + 1, &parts[part].info.name);
-            return Err(Error::Damaged(format!(
-                "revision {revision} of keyspace {name} is missing{cause}"
-            )));
-        }
-    }
+    let mut collector = Collector::new(location, history, parts, wanted)?;
+    collector.read(&segments).await?;
+    collector.read_concurrent_runs().await?;
+
+    let (parts, spool) = collector.finish()?;
     Ok(Prepared { report, parts, spool })
 }
 
