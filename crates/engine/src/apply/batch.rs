@@ -130,6 +130,21 @@ impl<M: StateMachine> BatchBuilder<M> {
         }
     }
 
+    /// Adds the result of a command of this process. A reply that must wait for a compaction goes to
+    /// `deferred`.
+    #[inline]
+    pub(super) fn add_result(
+        &mut self,
+        mut applied: AppliedEntry<M>,
+        deferred: &mut Vec<AppliedEntry<M>>,
+    ) {
+        if let Ok(Outcome::AfterCompaction(reply)) = applied.result {
+            deferred.push(AppliedEntry { result: Ok(Outcome::Reply(reply)), ..applied });
+            applied.result = Ok(Outcome::Compacting);
+        }
+        self.results.push(applied);
+    }
+
     /// Counts memory that a command's results take until the batch is published. The batch ends once
     /// they take too much.
     #[doc(hidden)]

@@ -15,6 +15,7 @@
 mod batch;
 pub(crate) mod catalogue;
 pub mod checkpoint;
+mod commands;
 pub(crate) mod compaction;
 pub mod defragment;
 mod entries;
@@ -41,6 +42,8 @@ pub mod space;
 mod syncs;
 
 pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome, UNKNOWN_HASH};
+#[doc(hidden)]
+pub use commands::EntryCommands;
 pub use known_trees::check_stored_trees;
 pub use quarantine::QuarantineChange;
 pub use reports::Pressure;

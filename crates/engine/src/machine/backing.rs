@@ -14,8 +14,7 @@ pub trait Backing {
     fn has_constant_view(&self) -> bool {
         false
     }
-    /// See `ApplyHooks::on_command_batch`.
-    fn on_command_batch(&mut self, _begins: bool) {}
+
     /// Publishes the changes of the entries up to `index` to readers.
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError>;
 

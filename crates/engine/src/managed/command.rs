@@ -23,6 +23,7 @@ use crate::codec::varint::{put_varint, varint_len};
 use crate::codec::{DecodeError, Reader};
 use crate::types::{Payload, Proposal, RequestId};
 use bytes::{BufMut, Bytes, BytesMut};
+use std::cmp::max_by_key;
 
 /// Enough for what usually precedes the command.
 const PREFIX_BYTES: usize = 40;
@@ -82,6 +83,27 @@ impl<C> Operation<C> {
 
     pub fn uses_session(&self) -> bool {
         !matches!(self, Operation::Apply(_) | Operation::Advance)
+    }
+
+    /// Returns the same operation, with the application's command in another form.
+    #[inline]
+    fn map<'a, D>(&'a self, convert: impl FnOnce(&'a C) -> D) -> Operation<D> {
+        match *self {
+            Operation::Apply(ref command) => Operation::Apply(convert(command)),
+            Operation::Advance => Operation::Advance,
+            Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
+            Operation::CloseSession { id } => Operation::CloseSession { id },
+            Operation::ApplyOnce { id, sequence, digest, ref command } => {
+                Operation::ApplyOnce { id, sequence, digest, command: convert(command) }
+            }
+        }
+    }
+}
+
+impl Operation {
+    #[inline]
+    pub(super) fn borrowed(&self) -> Operation<&[u8]> {
+        self.map(|command| &command[..])
     }
 }
 
@@ -184,19 +206,36 @@ impl Command {
 
     /// Decodes a proposal, but not the application's command in it.
     pub(super) fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
-        let r = &mut Reader::new(bytes);
+        let (id, Command { stamp, operation }) = match Command::read(&mut Reader::new(bytes)) {
+            Ok(read) => read,
+            // It may be a cluster command. If it is not, the decoder that got further knows best.
+            Err(error) => {
+                let further = |other: DecodeError| max_by_key(error, other, |it| it.offset);
+                return decode_plain_proposal(bytes, |_| None).map_err(further);
+            }
+        };
+
+        let operation = operation.map(|command| bytes.slice_ref(command));
+        Ok(Proposal { id, payload: Payload::Machine(Command { stamp, operation }) })
+    }
+}
+
+impl<'a> Command<&'a [u8]> {
+    /// Like `decode`, but borrows the application's command, and refuses a cluster command.
+    #[inline(always)]
+    pub(super) fn read(r: &mut Reader<'a>) -> Result<(RequestId, Self), DecodeError> {
         let (format, id) = decode_header(r)?;
         let unknown = r.error("known command");
-        let rest = |r: &Reader<'_>| bytes.slice(r.offset()..);
-        match (format, r.u8("command tag")?) {
-            (FORMAT, STAMPED) => {}
-            (FORMAT, MACHINE_COMMAND) => {
-                let command = Operation::Apply(rest(r)).into();
-                return Ok(Proposal { id, payload: Payload::Machine(command) });
-            }
-            _ => return decode_plain_proposal(bytes, |_| None),
-        }
 
+        match (format, r.u8("command tag")?) {
+            (FORMAT, MACHINE_COMMAND) => Ok((id, Operation::Apply(r.rest()).into())),
+            (FORMAT, STAMPED) => Ok((id, Command::read_stamped(r)?.ok_or(unknown)?)),
+            _ => Err(unknown),
+        }
+    }
+
+    /// Returns `None` for an unknown operation.
+    fn read_stamped(r: &mut Reader<'a>) -> Result<Option<Self>, DecodeError> {
         let version =
             u32::try_from(r.varint("application version")?).ok().filter(|version| *version > 0);
         let time_ms = r.varint("time")?;
@@ -210,7 +249,7 @@ impl Command {
         let stamp = Stamp { version, epoch, time_ms, reclaims: flags & RECLAIMS != 0 };
 
         let operation = match r.u8("kind of operation")? {
-            APPLY => Some(Operation::Apply(rest(r))),
+            APPLY => Some(Operation::Apply(r.rest())),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
             OPEN_SESSION => {
                 let id = SessionId(r.u64_le("session")?);
@@ -226,10 +265,10 @@ impl Command {
                 let sequence = r.varint("sequence")?;
                 let digest =
                     (kind == APPLY_ONCE_WITH_DIGEST).then(|| r.u32_le("digest")).transpose()?;
-                let command = rest(r);
+                let command = r.rest();
 
                 // Each command has only one encoding.
-                let checksum = crc32(&command);
+                let checksum = crc32(command);
                 let is_needless = digest == Some(0) || digest == Some(checksum);
                 let digest = digest.unwrap_or(checksum);
                 (!is_needless).then_some(Operation::ApplyOnce { id, sequence, digest, command })
@@ -237,8 +276,7 @@ impl Command {
             _ => None,
         };
 
-        let command = Command { stamp, operation: operation.ok_or(unknown)? };
-        Ok(Proposal { id, payload: Payload::Machine(command) })
+        Ok(operation.map(|operation| Command { stamp, operation }))
     }
 }
 

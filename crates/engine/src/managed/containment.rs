@@ -1,9 +1,8 @@
 //! Turns the errors and panics of the application's code into failures of one replica.
 
 use super::VersionError;
-use super::machine_type::{AnyMachine, AnyReply, AnyView};
+use super::machine_type::{AnyMachine, AnyView, Change};
 use super::patience::STORE_WAIT;
-use crate::ApplyContext;
 use crate::machine::backing::Backing;
 use crate::types::failure::{FailureKind, ReplicaFailure, catch_panic};
 use crate::types::{GroupId, LogIndex, StorageError};
@@ -106,8 +105,8 @@ pub(super) struct Absent(pub Vec<Tree>);
 struct NoView;
 
 impl AnyMachine for Absent {
-    fn apply(&mut self, _: &[u8], _: ApplyContext) -> Option<Result<AnyReply, StorageError>> {
-        None
+    fn change_by_entry(&mut self, _: Change<'_>) -> Result<(), StorageError> {
+        Err(StorageError::application("the state machine could not be opened"))
     }
     fn view(&self) -> AnyView {
         Arc::new(NoView)
@@ -123,12 +122,6 @@ impl AnyMachine for Absent {
     }
     fn state_hash(&self) -> u64 {
         0
-    }
-    fn migrate(&mut self, _: u32) -> Result<(), StorageError> {
-        Ok(())
-    }
-    fn advance(&mut self, _: u64) -> Result<(), StorageError> {
-        Ok(())
     }
     fn deadline(&self) -> Option<u64> {
         None

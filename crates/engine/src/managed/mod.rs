@@ -8,6 +8,7 @@
 //!
 //! All of this is synchronous, and the simulator runs it.
 
+mod applying;
 pub mod backup;
 mod clock;
 mod command;

@@ -4,7 +4,7 @@
 //! the next batch or reader that needs it. The rest of the engine does not notice either.
 
 use super::containment::OpenError;
-use super::machine_type::{AnyMachine, AnyReply, AnyView, MachineType};
+use super::machine_type::{AnyCalls, AnyMachine, AnyView, Called, Change, MachineType, with_calls};
 use super::patience::Patience;
 use crate::ApplyContext;
 use crate::extension::opener::{RecordSource, TransferError};
@@ -257,16 +257,33 @@ impl Drop for Closable {
     }
 }
 
-impl AnyMachine for Closable {
+/// Each call opens the store itself, so that an entry which makes none leaves it closed.
+impl AnyCalls for Closable {
     fn apply(
         &mut self,
         command: &[u8],
         at: ApplyContext,
-    ) -> Option<Result<AnyReply, StorageError>> {
-        match self.take() {
-            Ok(open) => open.machine.apply(command, at),
-            Err(error) => Some(Err(error)),
-        }
+        needs_reply: bool,
+    ) -> Result<Called, StorageError> {
+        with_calls(&mut *self.take()?.machine, |store| store.apply(command, at, needs_reply))
+    }
+
+    fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
+        with_calls(&mut *self.take()?.machine, |store| store.migrate(version))?;
+        lock(&self.slot.state).context.version = version;
+        Ok(())
+    }
+
+    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
+        with_calls(&mut *self.take()?.machine, |store| store.advance(now_ms))
+    }
+
+    fn reclaim(&mut self) {}
+}
+
+impl AnyMachine for Closable {
+    fn change_by_entry(&mut self, change: Change<'_>) -> Result<(), StorageError> {
+        change(self)
     }
 
     fn view(&self) -> AnyView {
@@ -297,16 +314,6 @@ impl AnyMachine for Closable {
 
     fn state_hash(&self) -> u64 {
         self.taken.as_ref().map_or(self.hash, |open| open.machine.state_hash())
-    }
-
-    fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
-        self.take()?.machine.migrate(version)?;
-        lock(&self.slot.state).context.version = version;
-        Ok(())
-    }
-
-    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
-        self.take()?.machine.advance(now_ms)
     }
 
     fn deadline(&self) -> Option<u64> {

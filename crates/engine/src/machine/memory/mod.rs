@@ -1,12 +1,11 @@
 //! State machines whose state fits in memory.
 
-mod entry_gate;
 mod image;
 
 use crate::machine::backing::Backing;
+use crate::machine::calls::EntryCalls;
 use crate::types::{GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, OpenContext, Sessions, StateMachine};
-use entry_gate::{ClosedGate, EntryGate};
 use image::{ADVANCE, APPLY, Image};
 use quorate_storage::btree::Tree;
 use serde::{Serialize, de::DeserializeOwned};
@@ -120,7 +119,6 @@ pub struct InMemory<T> {
     state: MemoryView<T>,
     image: Image,
     version: u32,
-    closed: Option<ClosedGate>,
     _attachment: Arc<()>,
 }
 
@@ -129,21 +127,19 @@ pub struct MemoryView<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
     state: RwLock<(T, LogIndex)>,
-    gate: Arc<EntryGate>,
     attachment: Weak<()>,
 }
 
 impl<T> MemoryView<T> {
     /// Calls `read` with the state. The member applies no commands until `read` returns.
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
-        read(&self.0.state.read().unwrap_or_else(PoisonError::into_inner).0)
+        self.read_indexed(|state, _| read(state))
     }
 
     /// Like [`read`](Self::read), and also passes a log index. The state includes exactly the
     /// commands up to that index.
     pub fn read_indexed<R>(&self, read: impl FnOnce(&T, LogIndex) -> R) -> R {
-        let (state, index) =
-            &*self.0.gate.pass(|| self.0.state.read()).unwrap_or_else(PoisonError::into_inner);
+        let (state, index) = &*self.0.state.read().unwrap_or_else(PoisonError::into_inner);
         read(state, *index)
     }
 
@@ -212,16 +208,22 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         state.init(context).map_err(StorageError::application)?;
         replay(&mut state, &journal).map_err(unreadable)?;
         let (state, owner) = (RwLock::new((state, applied)), Arc::new(()));
-        let shared = Shared { state, gate: Arc::default(), attachment: Arc::downgrade(&owner) };
+        let shared = Shared { state, attachment: Arc::downgrade(&owner) };
         let state = MemoryView(Arc::new(shared));
-        Ok(InMemory { state, image, version, closed: None, _attachment: owner })
+        Ok(InMemory { state, image, version, _attachment: owner })
     }
 
     fn apply(&mut self, command: T::Command, at: ApplyContext) -> Result<T::Reply, StorageError> {
-        self.image.record(APPLY, &command);
-        let (state, index) = &mut *self.state.write();
-        *index = at.index;
-        Ok(state.apply(command))
+        Self::change_by_entry(self, |locked| locked.apply(command, at))
+    }
+
+    /// Holds the lock throughout, so that no reader sees a part of a command batch.
+    fn change_by_entry<R>(
+        InMemory { state, image, version, .. }: &mut Self,
+        calls: impl FnOnce(&mut dyn EntryCalls<T::Command, T::Reply>) -> R,
+    ) -> R {
+        let (state, index) = &mut *state.write();
+        calls(&mut Locked { state, index, image, version })
     }
 
     fn view(&self) -> MemoryView<T> {
@@ -253,16 +255,11 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
     }
 
     fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
-        self.version = version;
-        self.image.needs_save = true;
-        self.state.write().0.migrate(version);
-        Ok(())
+        Self::change_by_entry(self, |locked| locked.migrate(version))
     }
 
     fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
-        self.image.record(ADVANCE, &now_ms);
-        self.state.write().0.advance(now_ms);
-        Ok(())
+        Self::change_by_entry(self, |locked| locked.advance(now_ms))
     }
 
     fn deadline(&self) -> Option<u64> {
@@ -274,11 +271,40 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
     }
 }
 
-impl<T: MemoryMachine> Backing for InMemory<T> {
-    fn on_command_batch(&mut self, begins: bool) {
-        self.closed = begins.then(|| self.state.0.gate.close());
+/// An `InMemory` whose readers are kept out.
+struct Locked<'a, T> {
+    state: &'a mut T,
+    index: &'a mut LogIndex,
+    image: &'a mut Image,
+    version: &'a mut u32,
+}
+
+impl<T: MemoryMachine> EntryCalls<T::Command, T::Reply> for Locked<'_, T> {
+    fn apply(&mut self, command: T::Command, at: ApplyContext) -> Result<T::Reply, StorageError> {
+        self.image.record(APPLY, &command);
+        *self.index = at.index;
+        Ok(self.state.apply(command))
     }
 
+    fn migrate(&mut self, version: u32) -> Result<(), StorageError> {
+        *self.version = version;
+        self.image.needs_save = true;
+        self.state.migrate(version);
+        Ok(())
+    }
+
+    fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
+        self.image.record(ADVANCE, &now_ms);
+        self.state.advance(now_ms);
+        Ok(())
+    }
+
+    fn reclaim(&mut self) {
+        self.image.needs_save = true;
+    }
+}
+
+impl<T: MemoryMachine> Backing for InMemory<T> {
     fn commit(&mut self, index: LogIndex) -> Result<(), StorageError> {
         self.state.write().1 = index;
         Ok(())
@@ -297,7 +323,7 @@ impl<T: MemoryMachine> Backing for InMemory<T> {
     }
 
     fn reclaim(&mut self) {
-        self.image.needs_save = true;
+        Self::change_by_entry(self, |locked| locked.reclaim());
     }
 }
 
