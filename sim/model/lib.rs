@@ -360,7 +360,7 @@ fn check_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>, command: &Command) -> Re
         Command::DeleteRange(_) | Command::Compact(_) | Command::LeaseRevoke { .. } => {
             (true, false)
         }
-        Command::Load(_) | Command::Migration(_) => (true, true),
+        Command::Load(_) | Command::Migration(_) | Command::Compressed(_) => (true, true),
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => (false, false),
     };
     if changes && raised(AlarmKind::Corrupt) {

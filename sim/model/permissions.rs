@@ -126,6 +126,7 @@ impl Users {
             Command::Put(put) => self.put(caller, put, keys_of),
             Command::DeleteRange(delete) => self.delete(caller, delete),
             Command::Txn(txn) => self.txn(caller, txn, keys_of),
+            Command::Compressed(_) => unreachable!("the model gets the values as they were sent"),
             Command::LeaseRevoke { ids, leader: None } => {
                 ids.iter().try_for_each(|id| self.keys(caller, Access::Write, &keys_of(*id)))
             }

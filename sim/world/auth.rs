@@ -94,7 +94,10 @@ fn rpc_of(command: &Command) -> Option<&'static str> {
             AuthCommand::RoleGrantPermission { .. } => "/etcdserverpb.Auth/RoleGrantPermission",
             AuthCommand::RoleRevokePermission { .. } => "/etcdserverpb.Auth/RoleRevokePermission",
         },
-        Command::LeaseCheckpoint { .. } | Command::Load(_) | Command::Migration(_) => return None,
+        Command::LeaseCheckpoint { .. }
+        | Command::Load(_)
+        | Command::Migration(_)
+        | Command::Compressed(_) => return None,
     })
 }
 
@@ -290,15 +293,14 @@ pub(crate) impl World {
             Call::Write(command) => {
                 let caller = logged_caller(command, caller);
                 self.app.history.set_caller(call, caller.clone());
-                let command = command.clone();
-                self.act(
-                    m,
-                    Action::Propose {
-                        group,
-                        token,
-                        command: quorate::kv::Request { caller, command },
-                    },
-                )
+                let mut command = quorate::kv::Request { caller, command: command.clone() };
+
+                // Every other write is left to the replicas to compress, as a large one would be.
+                let core = &self.live(m).member.core;
+                if core.root().version >= ClusterVersion::V5 && call.is_multiple_of(2) {
+                    command.compress(core.config().request_bytes_max);
+                }
+                self.act(m, Action::Propose { group, token, command })
             }
             Call::KeepAlive(lease)
                 if call.is_multiple_of(2)

@@ -1,13 +1,16 @@
 //! Checks what small commands expand to: the memory of their results, and the count from which a
 //! keyspace's uncompressed size follows.
 
+use crate::checkers::history::proposals_of;
 use crate::checkers::invariants::is_corrupted;
 use crate::workload::FILLED_VALUE_BYTES;
 use crate::world::World;
 use quorate::kv::AppliedBatch;
-use quorate::kv::types::GroupId;
+use quorate::kv::codec::command::encode_proposal;
+use quorate::kv::types::{Entry, GroupId};
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::codec::command_batch;
 
 /// Bytes that a step may process for each record of its budget.
 const RECORD_BYTES: usize = 4 << 10;
@@ -26,7 +29,8 @@ pub(crate) impl World {
         let Some(job) = worker.newest() else { return Ok(()) };
         let step = worker.bounds.compact_entries * RECORD_BYTES;
         let earlier = if job.entries.len() > 1 { step } else { 0 };
-        let own = job.entries.last().map_or(0, |entry| entry.data.len());
+        let newest = job.entries.last().cloned();
+        let own = newest.map_or(0, |entry| self.own_bytes(&entry));
         let at_once =
             earlier + step + own + EXTRA_VALUES * self.plan.value_bytes_max.max(FILLED_VALUE_BYTES);
         let bound = if took_steps { self.plan.buffer_bytes() as usize } else { at_once };
@@ -44,6 +48,16 @@ pub(crate) impl World {
             true => self.check_saved_bytes(m, batch.group),
             false => Ok(()),
         }
+    }
+
+    /// Returns the size of an entry with its values decompressed. Those of a command batch are held only
+    /// up to the size of the overwrite buffer.
+    fn own_bytes(&self, entry: &Entry) -> usize {
+        let sent: usize = proposals_of(entry).map(|it| encode_proposal(&it).len()).sum();
+        let is_batch = command_batch::count(&entry.data) > 1;
+        let limit = if is_batch { self.plan.buffer_bytes() as usize } else { usize::MAX };
+
+        entry.data.len().max(sent.min(limit))
     }
 
     fn check_saved_bytes(&mut self, m: usize, group: GroupId) -> Checked {

@@ -428,8 +428,9 @@ impl Application for Etcd {
     }
 
     fn before_apply(&mut self, m: usize, group: GroupId, keyspace: &mut Keyspace) {
-        keyspace
-            .want_prev_kv(self.frontend(m).watch_hub(group).is_some_and(|it| it.wants_prev_kv()));
+        let hub = self.frontend(m).watch_hub(group).map(|it| &*it);
+        keyspace.want_prev_kv(hub.is_some_and(|it| it.wants_prev_kv()));
+        keyspace.set_watched(hub.is_some_and(|it| it.has_watchers()));
     }
 
     fn inject(world: &mut World, act: Act) -> Checked {

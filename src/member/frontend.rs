@@ -215,18 +215,24 @@ impl Frontend for KvFrontend {
         }
     }
 
-    /// Enables `prev_kv` in the keyspace's watch events only if a watcher wants it, because reading
-    /// a key's previous value costs a lookup.
+    /// Tells the keyspace which values its events need, because a previous value costs a lookup, and
+    /// a compressed one its decompression.
     fn before_apply(shared: &Shared, applier: &mut Applier, group: GroupId) {
         if applier.has_unfinished_command(group) {
             long_commands::continues(shared, group);
         }
-        if let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group))
-            // All keyspaces would wait for this lock. The last answer is safe, because a watcher
-            // reads missing values from the history.
-            && let Ok(watches) = slot.frontend.watches.try_lock()
-        {
-            keyspace.want_prev_kv(watches.wants_prev_kv());
+        let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group)) else {
+            return;
+        };
+
+        // All keyspaces would wait for this lock. An outdated answer is safe, because a watcher reads
+        // missing values from the history.
+        match slot.frontend.watches.try_lock() {
+            Ok(watches) => {
+                keyspace.want_prev_kv(watches.wants_prev_kv());
+                keyspace.set_watched(watches.has_watchers());
+            }
+            Err(_) => keyspace.set_watched(true),
         }
     }
 

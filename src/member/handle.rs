@@ -24,6 +24,7 @@ use quorate_engine::runtime::wake_queue;
 use quorate_engine::transport::book::Release;
 use quorate_engine::transport::{Peers, Tunnel};
 use quorate_engine::types::RequestId;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::watch::HubCounts;
 use quorate_kv::mvcc::{KeyspaceView, ReadError};
@@ -392,7 +393,11 @@ impl NodeHandle {
 
         let group = self.slot.group;
         let origin = self.shared.origin.load(Ordering::Relaxed);
-        let request = Request { caller, command };
+        let mut request = Request { caller, command };
+        if lock(&self.shared.root).version >= ClusterVersion::V5 {
+            request.compress(self.limits().request_bytes_max);
+        }
+
         let action = move |Token(seq)| request.into_action(group, RequestId { origin, seq });
         let answer = match permits {
             Some(permits) => self.request_holding(permits, action).await,

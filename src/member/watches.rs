@@ -161,6 +161,11 @@ impl WatchRegistry {
         self.hub.wants_prev_kv()
     }
 
+    #[doc(hidden)]
+    pub fn has_watchers(&self) -> bool {
+        self.hub.has_watchers()
+    }
+
     /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
     pub fn publish(&mut self, new: Events) {
         self.publish_within(new, None);

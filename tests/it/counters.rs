@@ -1,7 +1,7 @@
 //! Tests that one event in a cluster is counted as often as etcd counts it. Dashboards and alerts
 //! sum these counters over the members, and compare them with thresholds.
 
-use crate::harness::{Cluster, Member, http, http_get};
+use crate::harness::{Cluster, Member, http, http_get, is_quorate};
 use quorate_test_support::wait;
 use serde_json::{Value, json};
 
@@ -63,4 +63,28 @@ fn a_renewal_and_an_expiry_count_once_in_the_cluster() {
     assert_eq!(total("etcd_debugging_lease_granted_total"), 3);
     assert_eq!(total("etcd_debugging_lease_renewed_total"), 1);
     assert_eq!(total(expired), 1);
+}
+
+#[test]
+fn a_value_is_counted_whole_but_logged_compressed() {
+    const PUTS: u64 = 20;
+    let cluster = Cluster::start("count-compressed", 3, &FLAGS);
+    let follower = cluster.members.iter().find(|it| !leads(it)).expect("a follower");
+
+    // In base64, a key of 3 bytes and a value of 60,000.
+    let put = json!({"key": "a2V5", "value": "dGV4".repeat(20_000)});
+    let log_bytes = |member| count(member, "etcd_disk_wal_write_bytes_total");
+    let before: Vec<u64> = cluster.members.iter().map(log_bytes).collect();
+    for _ in 0..PUTS {
+        call(follower, "kv/put", put.clone());
+    }
+
+    for (member, before) in cluster.members.iter().zip(before) {
+        let read = call(member, "kv/range", json!({"key": "a2V5"}));
+        assert_eq!(read["kvs"][0]["value"], put["value"]);
+
+        let put_bytes = count(member, "etcd_debugging_mvcc_total_put_size_in_bytes");
+        assert_eq!(put_bytes, PUTS * 60_003);
+        assert!(!is_quorate() || log_bytes(member) - before < put_bytes / 2);
+    }
 }

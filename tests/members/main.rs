@@ -3,6 +3,7 @@
 
 mod backups;
 mod command_batches;
+mod compressed_writes;
 mod divergence;
 mod eviction;
 mod full_disk;

@@ -125,6 +125,7 @@ pub fn changes_data(command: &Command) -> bool {
         | Command::LeaseRevoke { .. } => true,
         Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
         Command::Migration(command) => command.step.changes_data(),
+        Command::Compressed(write) => changes_data(write),
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
     }
 }

@@ -84,12 +84,30 @@ pub struct EvictedKvGroup {
 const SMALL_PUT_BYTES: usize = 1 << 10;
 
 impl Request {
+    /// Compresses the values of a put or a txn, if that pays. The cluster must have version 5. A request
+    /// that exceeds `request_bytes_max` is left as it is, so that the core refuses it.
+    #[doc(hidden)]
+    pub fn compress(&mut self, request_bytes_max: usize) {
+        let bytes_max = request_bytes_max.min(limits::COMPRESSED_COMMAND_BYTES_MAX);
+        let value_bytes = self.command.value_bytes();
+        if !(limits::COMPRESSED_VALUE_BYTES_MIN..=bytes_max).contains(&value_bytes) {
+            return;
+        }
+
+        let longest_id = RequestId { origin: 0, seq: u64::MAX };
+        if KvExtension::encode(longest_id, self).len() <= bytes_max
+            && let Some(compressed) = self.command.compressed()
+        {
+            self.command = compressed;
+        }
+    }
+
     /// Returns the action that proposes this request. The usual writes are encoded here, to spare the
     /// core's thread, which all keyspaces share.
     #[doc(hidden)]
     pub fn into_action(mut self, group: GroupId, id: RequestId) -> Action<Keyspace> {
         let token = Token(id.seq);
-        if !matches!(self.command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_)) {
+        if !self.command.is_key_write() {
             return Action::Propose { group, token, command: self };
         }
         let data = KvExtension::encode(id, &self);
@@ -155,6 +173,10 @@ impl CoreHooks<Keyspace> for KvExtension {
 
     fn submit(core: &mut Core, group: GroupId, token: Token, request: Request) {
         submit(core, Unproposed { group, token, request, encoded: None });
+    }
+
+    fn checked_growth(&self, request: &Request) -> Option<u64> {
+        request.command.has_valid_frames().then(|| Self::growth(request))
     }
 
     fn may_batch(&self, request: &Request) -> bool {

@@ -46,6 +46,8 @@ pub fn run(data: &[u8]) -> bool {
     cluster.store_all(&mut tree).expect("a healthy disk");
     for (index, proposal) in (1..).map(LogIndex).zip(proposals) {
         match proposal.command {
+            // No leader admits such a command.
+            AnyCommand::Keyspace(command) if !command.has_valid_frames() => {}
             AnyCommand::Keyspace(command) => {
                 for keyspace in &mut keyspaces {
                     apply(keyspace, proposal.caller.as_ref(), &command).expect("a healthy disk");

@@ -385,11 +385,15 @@ impl History {
     }
 }
 
-/// Returns those proposals of a log entry that can be decoded.
+/// Returns those proposals of a log entry that can be decoded, with their values as the clients sent them.
 pub fn proposals_of(entry: &Entry) -> impl Iterator<Item = Proposal> {
     let proposals =
         command_batch::proposals(&entry.data).filter(|_| entry.kind == EntryKind::Command);
-    proposals.filter_map(|data| decode_proposal(&data).ok())
+
+    proposals.filter_map(|data| decode_proposal(&data).ok()).map(|proposal| {
+        let AnyCommand::Keyspace(command) = proposal.command else { return proposal };
+        Proposal { command: command.decompressed().into(), ..proposal }
+    })
 }
 
 /// Returns the value that identifies a put. Clients never write the same value twice.

@@ -146,6 +146,7 @@ impl AuthState {
             Command::Put(put) => self.check_put(caller, put, keys),
             Command::DeleteRange(delete) => Ok(self.check_delete(caller, delete)),
             Command::Txn(txn) => self.check_txn(caller, txn, keys),
+            Command::Compressed(write) => self.check_command(caller, write, keys),
             Command::LeaseRevoke { ids, leader: None } => {
                 for id in ids {
                     try_check!(self.check_lease(caller, Need::Write, || keys(*id))?);

@@ -48,6 +48,7 @@ wire_table! {
         12 => Auth(command: Nested), since command.since();
         19 => Load(chunk: Boxed<Nested>), since ClusterVersion::V1;
         25 => Migration(command: Boxed<Nested>), since command.step.since();
+        26 => Compressed(write: CompressedWrite), since ClusterVersion::V5;
     }
 }
 
@@ -193,6 +194,8 @@ fn payload_bytes(command: &Command) -> usize {
     match command {
         Command::Put(put) => put.key.len() + put.value.len(),
         Command::DeleteRange(delete) => delete.range.key.len() + delete.range.end.len(),
+        Command::Txn(_) => 256 + command.value_bytes(),
+        Command::Compressed(write) => payload_bytes(write),
         Command::Migration(it) => {
             it.step.versions().iter().map(|version| version.cost_bytes()).sum()
         }
@@ -203,6 +206,35 @@ fn payload_bytes(command: &Command) -> usize {
 /// Appends a keyspace command, starting with its tag.
 pub fn encode_command(command: &Command, out: &mut BytesMut) {
     Nested::put(command, out);
+}
+
+/// The encoding of a put or a txn with compressed values, which is that of an operation in a txn.
+struct CompressedWrite;
+
+impl Encoding<Box<Command>> for CompressedWrite {
+    fn put(write: &Box<Command>, out: &mut BytesMut) {
+        match &**write {
+            Command::Put(put) => {
+                out.put_u8(OP_PUT);
+                Nested::put(put, out);
+            }
+            Command::Txn(txn) => {
+                out.put_u8(OP_TXN);
+                Nested::put(txn, out);
+            }
+            other => unreachable!("a {} has no values to compress", other.name()),
+        }
+    }
+
+    fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Box<Command>, DecodeError> {
+        let invalid = r.error("a put or a txn with compressed values");
+        let write = match r.u8(what)? {
+            OP_PUT => Command::Put(Nested::read(r, what)?),
+            OP_TXN => Command::Txn(Nested::read(r, what)?),
+            _ => return Err(invalid),
+        };
+        if write.has_valid_lengths() { Ok(Box::new(write)) } else { Err(invalid) }
+    }
 }
 
 /// The encoding of the leader that has proposed a lease command, if one has.

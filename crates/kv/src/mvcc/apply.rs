@@ -10,6 +10,7 @@ use crate::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use crate::types::reply::{Event, LeaseChange, Reply};
 use crate::types::{ApiError, KeyRange, LogIndex, StorageError};
 use quorate_engine::ApplyContext;
+use quorate_raft::probes::probe;
 
 /// The outcome of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,6 +175,7 @@ impl Keyspace {
                     }
                 }
             }
+            Command::Compressed(write) => self.prefetch(write),
             _ => {}
         }
     }
@@ -208,6 +210,14 @@ impl Write<'_> {
             self.keyspace.check_writable(command)?;
         }
 
+        self.execute(command, at)
+    }
+
+    fn execute(
+        &mut self,
+        command: &Command,
+        at: &ApplyContext,
+    ) -> Result<Option<Reply>, ReadError> {
         Ok(Some(match command {
             Command::Put(request) => {
                 self.check_put(request)?;
@@ -240,6 +250,11 @@ impl Write<'_> {
                 return Ok(self.migrate(command, at)?.map(|()| Reply::Load));
             }
             Command::Auth(command) => self.auth(command, at.index)?,
+            Command::Compressed(write) => {
+                probe("apply/compressed-write");
+                self.state.has_logged_values = true;
+                return self.execute(write, at);
+            }
         }))
     }
 
@@ -263,6 +278,10 @@ impl Write<'_> {
         self.state.digest.number(state.revision as u64);
         self.state.digest.reply(&reply);
         state.hashes.record(at.index, self.state.digest.finish());
+
+        if self.state.has_placeholders {
+            self.keyspace.placeholders_at = at.index;
+        }
 
         Applied {
             reply,

@@ -5,6 +5,7 @@ use crate::types::KeyRange;
 use crate::types::command::{
     Command, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::types::compressed::LoggedValue;
 use crate::types::limits::TXN_OPS_DEFAULT;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +55,10 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
 /// than 0.
 pub fn quota_cost(command: &Command) -> u64 {
     match command {
-        Command::Put(request) => put_cost(request),
+        Command::Put(_) | Command::Txn(_) => write_cost(command, <[u8]>::len),
+        Command::Compressed(write) => {
+            write_cost(write, |value| LoggedValue::of(value).original_len)
+        }
         Command::LeaseGrant { .. } => 64,
         Command::Load(chunk) => {
             let versions = chunk.versions.iter().map(|version| version.cost_bytes());
@@ -63,7 +67,6 @@ pub fn quota_cost(command: &Command) -> u64 {
         Command::Migration(it) => {
             it.step.versions().iter().map(|version| version.cost_bytes() as u64).sum()
         }
-        Command::Txn(txn) => txn_cost(txn),
         Command::DeleteRange(_)
         | Command::Compact(_)
         | Command::LeaseRevoke { .. }
@@ -73,16 +76,27 @@ pub fn quota_cost(command: &Command) -> u64 {
     }
 }
 
-fn put_cost(request: &PutRequest) -> u64 {
-    256 + request.key.len() as u64 + request.value.len() as u64
+/// Returns the uncompressed length of a put's value.
+type ValueLen = fn(&[u8]) -> usize;
+
+fn write_cost(write: &Command, value_len: ValueLen) -> u64 {
+    match write {
+        Command::Put(request) => put_cost(request, value_len),
+        Command::Txn(txn) => txn_cost(txn, value_len),
+        _ => 0,
+    }
 }
 
-fn txn_cost(txn: &TxnRequest) -> u64 {
+fn put_cost(request: &PutRequest, value_len: ValueLen) -> u64 {
+    256 + request.key.len() as u64 + value_len(&request.value) as u64
+}
+
+fn txn_cost(txn: &TxnRequest, value_len: ValueLen) -> u64 {
     let branch = |ops: &[RequestOp]| -> u64 {
         ops.iter()
             .map(|op| match op {
-                RequestOp::Put(request) => put_cost(request),
-                RequestOp::Txn(nested) => txn_cost(nested),
+                RequestOp::Put(request) => put_cost(request, value_len),
+                RequestOp::Txn(nested) => txn_cost(nested, value_len),
                 RequestOp::Range(_) | RequestOp::DeleteRange(_) => 0,
             })
             .sum()

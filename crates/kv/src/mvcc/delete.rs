@@ -1,6 +1,6 @@
 //! DeleteRange: writes a tombstone for each live key of a range, in key order.
 
-use super::record::{NewRecord, Record};
+use super::record::{NewRecord, Record, ValueForm};
 use super::write::Write;
 use crate::types::command::{DeleteRangeRequest, RangeRequest};
 use crate::types::reply::DeleteRangeReply;
@@ -72,7 +72,7 @@ impl Write<'_> {
             key: latest.key(),
             value: None,
         };
-        self.store(Some(latest), &new)?;
+        self.store(Some(latest), &new, ValueForm::Plain)?;
         self.detach(latest.lease, latest.key())
     }
 }

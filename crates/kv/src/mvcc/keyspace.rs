@@ -184,6 +184,8 @@ impl Keyspace {
             next_chunk: 0,
             migration: None,
             want_prev_kv: true,
+            is_watched: true,
+            placeholders_at: LogIndex::ZERO,
             round: None,
             changes: 0,
             stored_progress: None,
@@ -339,6 +341,16 @@ impl Keyspace {
     }
     pub fn wants_prev_kv(&self) -> bool {
         self.want_prev_kv
+    }
+    /// Sets whether this member may have a watcher of the keyspace, as is assumed by default. If not, the
+    /// event of a compressed value has only its length, and must not be published.
+    #[doc(hidden)]
+    pub fn set_watched(&mut self, is_watched: bool) {
+        self.is_watched = is_watched;
+    }
+    /// Returns whether an event after the log index `index` lacks its value.
+    pub(crate) fn has_placeholders_after(&self, index: LogIndex) -> bool {
+        self.placeholders_at > index
     }
 
     /// Moves a restored keyspace to `index` and `term` of a new Raft log. Keys, revisions, leases

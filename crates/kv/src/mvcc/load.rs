@@ -7,7 +7,7 @@
 
 use super::error::ReadError;
 use super::key::META_LOADED;
-use super::record::{NewRecord, Record};
+use super::record::{NewRecord, Record, ValueForm};
 use super::view::Loaded;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
@@ -75,7 +75,7 @@ impl Write<'_> {
             }
             self.state.position.versions += 1;
             let latest = self.keyspace.latest_version(&version.key)?;
-            self.store_record(latest.as_ref(), &version.into())?;
+            self.store_record(latest.as_ref(), &version.into(), ValueForm::Plain)?;
             self.reattach(latest, version)?;
             self.keyspace.state.revision = self.keyspace.state.revision.max(version.revision.main);
         }

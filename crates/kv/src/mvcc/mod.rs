@@ -173,6 +173,10 @@ pub struct Keyspace {
     migration: Option<Arc<Migration>>,
     /// Whether events carry previous values.
     want_prev_kv: bool,
+    /// Whether a compressed value must be decompressed for its event.
+    is_watched: bool,
+    /// The index of the latest entry with an event that has a placeholder instead of its value.
+    placeholders_at: LogIndex,
     /// The batch of obsolete versions that physical compaction is collecting or removing.
     round: Option<CompactionRound>,
     /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count

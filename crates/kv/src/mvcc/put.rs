@@ -3,9 +3,10 @@
 use super::error::ReadError;
 use super::key::attachment_key;
 use super::range::Versions;
-use super::record::NewRecord;
+use super::record::{NewRecord, ValueForm};
 use super::write::Write;
 use crate::types::command::PutRequest;
+use crate::types::compressed::LoggedValue;
 use crate::types::reply::PutReply;
 use crate::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
@@ -31,12 +32,12 @@ impl Write<'_> {
         let lease = if request.ignore_lease { old_lease } else { request.lease };
 
         let kept;
-        let value: &[u8] = match live {
+        let (value, form) = match live {
             Some(latest) if request.ignore_value => {
                 kept = self.keyspace.value_of(latest)?;
-                &kept
+                (&kept[..], ValueForm::Plain)
             }
-            _ => &request.value,
+            _ => self.new_value(request),
         };
         let prev_kv = match live {
             Some(latest) if request.prev_kv => Some(self.previous(latest)?),
@@ -51,13 +52,24 @@ impl Write<'_> {
             key: &request.key,
             value: Some(value),
         };
-        self.store(latest.as_ref(), &new)?;
+        self.store(latest.as_ref(), &new, form)?;
 
         if lease != old_lease {
             self.detach(old_lease, &request.key)?;
             self.attach(lease, &request.key)?;
         }
         Ok(PutReply { prev_kv })
+    }
+
+    fn new_value<'a>(&self, request: &'a PutRequest) -> (&'a [u8], ValueForm) {
+        if !self.state.has_logged_values {
+            return (&request.value, ValueForm::Plain);
+        }
+
+        match LoggedValue::of(&request.value) {
+            logged if logged.is_frame() => (&request.value, ValueForm::Compressed),
+            logged => (logged.body, ValueForm::Plain),
+        }
     }
 
     pub(super) fn attach(&mut self, lease: LeaseId, key: &[u8]) -> Result<(), StorageError> {

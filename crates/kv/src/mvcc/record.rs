@@ -100,6 +100,14 @@ pub struct NewRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
+/// How the value of a `NewRecord` is given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ValueForm {
+    Plain,
+    /// Its original length and a frame, as it is stored.
+    Compressed,
+}
+
 /// The layout of an encoded record: the offsets of its sections. Also holds `depth`, the record's
 /// position in its key's chain of versions, starting at 1.
 #[derive(Clone, Copy, Debug)]
@@ -194,16 +202,19 @@ impl Parts {
 
     /// Appends the by-key index entry for the full, uncompressed record `raw` to `out`.
     pub fn put_index_entry(&self, raw: &[u8], out: &mut Vec<u8>) {
-        let value = &raw[self.value_at..];
-        let is_apart = value.len() > INLINE_VALUE_MAX;
+        self.put_index_entry_of(raw, raw.len() - self.value_at, out);
+    }
+
+    fn put_index_entry_of(&self, raw: &[u8], value_len: usize, out: &mut Vec<u8>) {
         let flags = out.len();
         out.extend_from_slice(&raw[..self.metadata_end]);
-        out[flags] |= KEY_APART;
-        if is_apart {
+        out[flags] = out[flags] & !COMPRESSED | KEY_APART;
+
+        if value_len > INLINE_VALUE_MAX {
             out[flags] |= VALUE_APART;
-            put_varint(out, value.len() as u64);
+            put_varint(out, value_len as u64);
         } else {
-            out.extend_from_slice(value);
+            out.extend_from_slice(&raw[self.value_at..]);
         }
     }
 }
@@ -212,15 +223,28 @@ impl Record {
     /// Encodes `new` as a record. `parent` is the key's previous version, and `compact` is the
     /// compact revision; see [`NewRecord::put`].
     pub fn encode(new: &NewRecord<'_>, parent: Option<&Record>, compact: i64) -> Record {
+        Record::encode_as(ValueForm::Plain, new, parent, compact)
+    }
+
+    pub fn encode_as(
+        form: ValueForm,
+        new: &NewRecord<'_>,
+        parent: Option<&Record>,
+        compact: i64,
+    ) -> Record {
         let mut out = Vec::new();
         let parts = new.put(parent, compact, &mut out);
+        if form == ValueForm::Compressed {
+            out[0] |= COMPRESSED;
+        }
+
         let raw = Bytes::from(out);
         Record {
             revision: new.revision,
             create: new.create,
             version: new.version,
             lease: new.lease,
-            flags: new.flags(),
+            flags: raw[0],
             key: raw.slice(parts.value_at - new.key.len()..parts.value_at),
             parts,
             raw,
@@ -347,14 +371,25 @@ impl Record {
         let invalid = || StorageError::corrupt("keyspace", 0, expected(), "invalid data");
         value.map(|value| Some(value.into())).ok_or_else(invalid)
     }
-    /// Borrows the value of a record that `encode` has returned.
+    /// Borrows the value of a new record, in the form in which it was given.
     pub fn new_value(&self) -> &[u8] {
-        assert!(self.flags & (VALUE_APART | COMPRESSED) == 0, "a new record contains its value");
+        assert!(self.has_value(), "a new record contains its value");
         &self.raw[self.parts.value_at..]
     }
     /// Returns this record with its value compressed, or `None` if it should be stored as it is.
     pub fn compressed(&self) -> Option<Bytes> {
         self.parts.compress(&self.raw).map(Bytes::from)
+    }
+    /// Returns this record with its value decompressed, or `None` if it is not compressed.
+    pub fn decompressed(&self) -> Result<Option<Bytes>, StorageError> {
+        if self.flags & COMPRESSED == 0 {
+            return Ok(None);
+        }
+
+        let value = self.value()?.unwrap_or_default();
+        let mut raw = [&self.raw[..self.parts.value_at], &value].concat();
+        raw[0] &= !COMPRESSED;
+        Ok(Some(raw.into()))
     }
     /// Returns the length of the value in bytes, or `None` if this record holds neither the value
     /// nor its length.
@@ -382,13 +417,13 @@ impl Record {
             Some(Revision::new(main, reader.non_negative()?))
         })
     }
-    /// Returns the by-key index entry for this full, uncompressed record.
+    /// Returns the by-key index entry for this full record.
     pub fn index_entry(&self) -> Bytes {
         // `Bytes` with spare capacity would take a second allocation.
-        let value = self.raw.len() - self.parts.value_at;
+        let value = self.value_len().unwrap_or(0);
         let tail = if value > INLINE_VALUE_MAX { varint_len(value as u64) } else { value };
         let mut out = Vec::with_capacity(self.parts.metadata_end + tail);
-        self.parts.put_index_entry(&self.raw, &mut out);
+        self.parts.put_index_entry_of(&self.raw, value, &mut out);
         Bytes::from(out)
     }
     /// Returns the key-value pair that a client sees, with the given value.

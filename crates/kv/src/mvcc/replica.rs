@@ -17,7 +17,7 @@ use super::key::lease_key;
 use super::lease::{LeaseInfo, LeaseKeysRead};
 use super::load::{are_valid, ascend_from, is_valid, valid_users};
 use super::migration::require;
-use super::record::Record;
+use super::record::{Record, ValueForm};
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
@@ -148,7 +148,7 @@ impl Write<'_> {
                 self.end_revision();
             }
             let latest = self.keyspace.latest_version(&version.key)?;
-            self.store(latest.as_ref(), &version.into())?;
+            self.store(latest.as_ref(), &version.into(), ValueForm::Plain)?;
             self.reattach(latest, version)?;
         }
         self.end_revision();
@@ -180,7 +180,7 @@ impl Write<'_> {
                 key: key.clone(),
                 value: None,
             };
-            self.store_record(latest.as_ref(), &(&tombstone).into())?;
+            self.store_record(latest.as_ref(), &(&tombstone).into(), ValueForm::Plain)?;
             self.reattach(latest, &tombstone)?;
         }
         Ok(Some(()))

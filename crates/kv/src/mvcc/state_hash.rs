@@ -111,7 +111,7 @@ fn push(ring: &mut VecDeque<(LogIndex, u64)>, pair: (LogIndex, u64), max: usize)
 /// Mixes one command's outcome into the running state hash. It covers all data written, and enough
 /// of the reply to detect replicas that answered differently. It never covers the storage layout,
 /// only values that the Raft log determines, so that members running different builds get the same
-/// hash.
+/// hash. A value is hashed in the form in which it is logged.
 #[derive(Debug)]
 pub(super) struct Digest(FixedHasher);
 

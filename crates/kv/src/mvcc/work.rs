@@ -101,6 +101,7 @@ impl Keyspace {
         match command {
             Command::DeleteRange(delete) => estimate.delete(&delete.range)?,
             Command::Txn(txn) => estimate.txn(txn)?,
+            Command::Compressed(write) => return self.is_large(write, budget),
             Command::Load(chunk) => estimate.writes = chunk.versions.len(),
             Command::Migration(command) => {
                 estimate.writes = match &command.step {
@@ -166,6 +167,7 @@ pub fn is_simple_write(command: &Command) -> bool {
                 && is_simple_branch(&txn.success)
                 && is_simple_branch(&txn.failure)
         }
+        Command::Compressed(write) => is_simple_write(write),
         _ => false,
     }
 }

@@ -96,9 +96,13 @@ pub enum Command {
     Load(Box<LoadChunk>),
     #[doc(hidden)]
     Migration(Box<MigrationCommand>),
+    /// A put or a txn whose values the proposing member has compressed (`compressed`).
+    #[doc(hidden)]
+    Compressed(Box<Command>),
 }
 
 /// A client's request to change keys. The limits on keys, scans and disk space measure these.
+/// Its values may be compressed.
 pub(crate) enum KeyWrite<'a> {
     Put(&'a PutRequest),
     DeleteRange(&'a DeleteRangeRequest),
@@ -118,6 +122,7 @@ impl Command {
             Command::Put(put) => Some(KeyWrite::Put(put)),
             Command::DeleteRange(delete) => Some(KeyWrite::DeleteRange(delete)),
             Command::Txn(txn) => Some(KeyWrite::Txn(txn)),
+            Command::Compressed(write) => write.key_write(),
             Command::Compact(_)
             | Command::LeaseGrant { .. }
             | Command::LeaseRevoke { .. }
@@ -147,6 +152,7 @@ impl Command {
             Command::Load(_) => "Load",
             Command::Migration(_) => "Migration",
             Command::Auth(command) => command.name(),
+            Command::Compressed(write) => write.name(),
         }
     }
 }

@@ -51,3 +51,12 @@ pub const UNCOMPRESSED_QUOTAS_MAX: u64 = 100;
 pub const SHARED_PREFIX_BYTES_MAX: usize = 256 << 10;
 /// A key index of at most this size has too few levels for shared prefixes to matter.
 pub(crate) const SMALL_INDEX_BYTES: u64 = 8 << 20;
+
+/// Minimum length of a value to compress. Compressing a shorter one would save too little space to
+/// be worth the CPU time.
+pub(crate) const COMPRESSED_VALUE_BYTES_MIN: usize = 320;
+
+/// Maximum size of a command that the proposing member compresses. It bounds the time that compressing
+/// takes on a client thread, and checking on the leader's core. Each replica compresses the values of a
+/// larger command itself.
+pub(crate) const COMPRESSED_COMMAND_BYTES_MAX: usize = 128 << 10;

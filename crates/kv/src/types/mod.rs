@@ -6,6 +6,7 @@
 
 pub mod auth;
 pub mod command;
+pub(crate) mod compressed;
 pub mod error;
 pub mod etcd_version;
 mod ids;

@@ -2,6 +2,7 @@
 //! included, and long keys and lists are truncated.
 
 use super::command::{AnyCommand, Command, RangeRequest, RequestOp, TxnRequest};
+use super::compressed::LoggedValue;
 use super::range::KeyRange;
 use std::fmt::{self, Write as _};
 
@@ -94,6 +95,9 @@ pub fn command(command: &AnyCommand) -> String {
         Command::Compact(compact) => format!("{name} revision:{}", compact.revision),
         Command::LeaseGrant { id, ttl_seconds } => format!("{name} ID:{id} TTL:{ttl_seconds}"),
         Command::LeaseRevoke { ids, .. } => format!("{name} leases:{}", ids.len()),
+        Command::Compressed(write) => {
+            self::command(&write.map_values(|value| LoggedValue::of(value).placeholder()).into())
+        }
         _ => name.to_string(),
     }
 }

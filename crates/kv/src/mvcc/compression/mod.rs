@@ -7,20 +7,19 @@
 //! `dictionary.txt` holds strings that most Kubernetes objects contain, which helps small objects
 //! most. It is part of the store format, and must never change.
 
+mod command;
+
+use crate::types::limits::COMPRESSED_VALUE_BYTES_MIN;
 use std::cell::RefCell;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict};
 
 const DICTIONARY: &[u8] = include_bytes!("dictionary.txt");
-/// The zstd compression level. It is the fastest regular level, because every replica compresses
-/// values while it applies entries.
+/// The zstd compression level. It is the fastest regular level, because a write waits for it.
 const LEVEL: i32 = 1;
 /// The level for values shorter than `SHORT_BYTES`. It omits Huffman coding, because building the
 /// code table would take most of the time spent on such a value.
 const SHORT_LEVEL: i32 = -1;
 const SHORT_BYTES: usize = 1024;
-/// Minimum length of a value to compress. Compressing a shorter one would save too little space to
-/// be worth the CPU time.
-const VALUE_BYTES_MIN: usize = 320;
 /// Longer values are not compressed. This bounds what a stored record can make a reader allocate.
 pub(super) const VALUE_BYTES_MAX: usize = 16 << 20;
 /// A value is stored compressed only if that saves at least `1 / SAVING_DIVISOR` of its length.
@@ -43,7 +42,8 @@ thread_local! {
 
 /// Returns `value` as a zstd frame, or `None` if it should be stored as it is.
 pub(super) fn compress(value: &[u8]) -> Option<Vec<u8>> {
-    if !(VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || looks_random(value) {
+    if !(COMPRESSED_VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || looks_random(value)
+    {
         return None;
     }
     let mut frame = Vec::with_capacity(zstd::zstd_safe::compress_bound(value.len()));
@@ -113,12 +113,12 @@ mod tests {
     #[test]
     fn short_random_and_huge_values_are_left_alone() {
         let mut prng = Prng::new(1);
-        for len in (VALUE_BYTES_MIN..20_000).step_by(997) {
+        for len in (COMPRESSED_VALUE_BYTES_MIN..20_000).step_by(997) {
             let random: Vec<u8> = (0..len).map(|_| prng.below(256) as u8).collect();
             assert!(looks_random(&random), "{len} bytes");
             assert_eq!(compress(incompressible_text(len * 9).as_bytes()), None);
         }
-        assert_eq!(compress(&[0; VALUE_BYTES_MIN - 1]), None);
+        assert_eq!(compress(&[0; COMPRESSED_VALUE_BYTES_MIN - 1]), None);
         assert_eq!(compress(&vec![0; VALUE_BYTES_MAX + 1]), None);
     }
 

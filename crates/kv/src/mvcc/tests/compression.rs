@@ -16,7 +16,7 @@ fn write(fixture: &mut Fixture, rounds: std::ops::Range<usize>) {
     }
 }
 
-fn stored(fixture: &Fixture) -> Vec<Bytes> {
+pub(super) fn stored(fixture: &Fixture) -> Vec<Bytes> {
     let mut cursor = fixture.keyspace.by_rev.view().cursor();
     cursor.seek_first().unwrap();
     std::iter::from_fn(|| cursor.next().unwrap()).map(|(_, value, _)| value).collect()

@@ -1,6 +1,7 @@
 //! Tests of the keyspace against etcd's semantics and a naive model, with their shared helpers.
 
 mod compaction;
+mod compressed_commands;
 mod compression;
 mod delete_cost;
 mod import;

@@ -311,6 +311,7 @@ impl Model {
                 })
             }
             Command::Auth(_) => unreachable!("users have scenarios of their own"),
+            Command::Compressed(_) => unreachable!("compressed writes have tests of their own"),
         })
     }
 

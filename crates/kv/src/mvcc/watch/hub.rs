@@ -276,6 +276,11 @@ impl Hub {
         self.prev_kv_watchers > 0
     }
 
+    #[doc(hidden)]
+    pub fn has_watchers(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
     /// Whether any watcher is unsynced, so that `catch_up` may have work to do.
     pub fn has_unsynced(&self) -> bool {
         !self.lagging.is_empty()

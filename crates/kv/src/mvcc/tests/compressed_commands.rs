@@ -1,0 +1,123 @@
+//! Tests of writes whose values the proposing member has compressed.
+
+use super::compression::stored;
+use super::*;
+use crate::Request;
+use crate::codec::command::{decode_proposal, encode_request};
+use crate::types::limits::COMPRESSED_COMMAND_BYTES_MAX;
+use crate::types::{AnyCommand, RequestId, summary};
+use quorate_engine::codec::varint::put_varint;
+
+const ID: RequestId = RequestId { origin: 1, seq: 2 };
+
+fn text(number: usize) -> String {
+    format!("line of value {number}\n").repeat(100)
+}
+
+fn compress(command: &Command, request_bytes_max: usize) -> Command {
+    let mut request = Request::from(command.clone());
+    request.compress(request_bytes_max);
+    request.command
+}
+
+fn through_log(command: &Command) -> Option<Command> {
+    match decode_proposal(&encode_request(ID, None, command)).ok()?.command {
+        AnyCommand::Keyspace(command) => Some(command),
+        AnyCommand::Root(_) => None,
+    }
+}
+
+/// Returns writes that each have a compressible value, among values of all other kinds.
+fn writes() -> Vec<Command> {
+    let op = |key, value: &str| RequestOp::Put(put_request(key, value));
+    let keep = PutRequest { ignore_value: true, prev_kv: true, ..put_request("a", "") };
+    let nested = RequestOp::Txn(then(vec![op("b", &text(2)), op("empty", "")]));
+    let random = incompressible_text(900);
+    let mixed = vec![op("short", "s"), nested, op("random", &random), RequestOp::Put(keep)];
+
+    vec![
+        put("a", &text(1)),
+        Command::Txn(TxnRequest { failure: vec![op("never", &text(3))], ..then(mixed) }),
+        Command::Put(PutRequest { prev_kv: true, ..put_request("b", &text(4)) }),
+    ]
+}
+
+#[test]
+fn a_compressed_write_has_the_same_results_and_records() {
+    // A replica may apply such a write before it has learned the cluster version.
+    for stores_compressed in [true, false] {
+        let [mut plain, mut logged] = [(); 2].map(|()| Fixture::new());
+        if stores_compressed {
+            plain.keyspace.count_saved_bytes();
+            logged.keyspace.count_saved_bytes();
+        }
+
+        for write in writes() {
+            let compressed = through_log(&compress(&write, usize::MAX)).unwrap();
+            assert!(matches!(compressed, Command::Compressed(_)) && compressed.has_valid_frames());
+            assert_eq!(logged.apply(&compressed), plain.apply(&write));
+
+            assert_eq!(quota_cost(&compressed), quota_cost(&write));
+            assert_eq!(compressed.clone().decompressed(), write);
+            assert_eq!(summary::command(&compressed.into()), summary::command(&write.into()));
+        }
+
+        logged.reopen();
+        plain.reopen();
+        assert_eq!(stored(&logged), stored(&plain));
+        assert_eq!(logged.range(all()), plain.range(all()));
+
+        let [logged, plain] = [logged.keyspace.view(), plain.keyspace.view()];
+        assert_eq!(logged.hash_kv(0).unwrap(), plain.hash_kv(0).unwrap());
+        assert_eq!(logged.uncompressed_bytes(), plain.uncompressed_bytes());
+    }
+}
+
+#[test]
+fn the_state_hash_covers_the_value_however_it_is_stored() {
+    let hash = |value: usize, stores_compressed: bool, is_watched: bool| {
+        let mut fixture = Fixture::new();
+        if stores_compressed {
+            fixture.keyspace.count_saved_bytes();
+        }
+        fixture.keyspace.set_watched(is_watched);
+        fixture.apply(&compress(&put("a", &text(value)), usize::MAX));
+        fixture.keyspace.state_hash()
+    };
+
+    assert_eq!(hash(1, true, true), hash(1, false, true));
+    assert_eq!(hash(1, true, true), hash(1, true, false));
+    assert_ne!(hash(1, true, true), hash(2, true, true));
+}
+
+#[test]
+fn a_write_near_a_limit_or_without_a_gain_is_left_alone() {
+    let write = put("a", &text(1));
+    let bytes = encode_request(ID, None, &write).len();
+    assert_eq!(compress(&write, bytes - 1), write);
+    assert_ne!(compress(&write, bytes + 10), write);
+
+    let long = "x".repeat(COMPRESSED_COMMAND_BYTES_MAX);
+    for write in [put("a", &long), put(&long, &text(1)), put("a", &incompressible_text(2_000))] {
+        assert_eq!(compress(&write, usize::MAX), write);
+    }
+}
+
+#[test]
+fn impossible_lengths_do_not_decode() {
+    let op = |original_len: usize, body_len: usize| {
+        let mut value = bytes::BytesMut::new();
+        put_varint(&mut value, original_len as u64);
+        value.resize(value.len() + body_len, 0);
+        RequestOp::Put(PutRequest { value: value.freeze(), ..put_request("a", "") })
+    };
+    let decodes = |ops| through_log(&Command::Compressed(Command::Txn(then(ops)).into())).is_some();
+    let half = COMPRESSED_COMMAND_BYTES_MAX / 2;
+
+    assert!(decodes(vec![op(0, 0), op(half, 9), op(half, half)]));
+    assert!(!decodes(vec![op(half, 9), op(half + 1, 9)]));
+    assert!(!decodes(vec![op(usize::MAX, 9)]));
+    assert!(!decodes(vec![op(400, 401)]));
+    assert!(!decodes(vec![op(32, 9)]), "such a value would be inlined in the key index");
+    assert!(!decodes(vec![RequestOp::Put(put_request("a", ""))]));
+}
