@@ -223,13 +223,21 @@ impl<F: Frontend> Streams<F> {
 
     /// Sends a message to a peer without blocking. The message may be dropped.
     pub fn send(&self, to: NodeId, message: NodeMessage) {
+        self.send_all(to, [message]);
+    }
+
+    /// Like `send`, for messages that should leave in one write.
+    pub(crate) fn send_all(&self, to: NodeId, messages: impl IntoIterator<Item = NodeMessage>) {
         let Some(peers) = self.peers.get() else { return };
-        self.note_sent(&message);
-        let frame = match message {
-            NodeMessage::Raft(messages) => PeerFrame::Raft(messages),
-            other => PeerFrame::Node(encode(&other)),
-        };
-        peers.send(to, frame);
+        let frames = messages.into_iter().map(|message| {
+            self.note_sent(&message);
+            match message {
+                NodeMessage::Raft(messages) => PeerFrame::Raft(messages),
+                other => PeerFrame::Node(encode(&other)),
+            }
+        });
+
+        peers.send_all(to, frames);
     }
 
     /// Sends a message that is not latency-sensitive, such as a snapshot chunk.

@@ -6,6 +6,7 @@ use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::Effect;
 use crate::io::Mono;
 use crate::multiraft::output::{SoftState, Stepped};
+use crate::multiraft::wire::NodeMessage;
 use crate::runtime::disk_stalls::DiskFile;
 use crate::runtime::shared::Shared;
 use crate::runtime::wake_queue::WakeBatch;
@@ -13,7 +14,9 @@ use crate::runtime::{Frontend, Observation};
 use crate::types::health::Resource;
 use crate::types::{GroupId, LogIndex};
 use crate::workers::apply::ApplyWorkerJob;
+use crate::{NodeId, StateMachine};
 use std::collections::BTreeMap;
+use std::iter::{Peekable, from_fn, once};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -122,8 +125,14 @@ impl<F: Frontend> Driver<F> {
         let mut apply_jobs = Vec::new();
         let mut wal_jobs = Vec::new();
 
-        for effect in effects {
+        let mut effects = effects.into_iter().peekable();
+        while let Some(effect) = effects.next() {
             match effect {
+                Effect::Send { to, message } => {
+                    // The core lists a peer's messages together.
+                    let others = from_fn(|| next_message(&mut effects, to));
+                    threads.router.streams.send_all(to, once(message).chain(others));
+                }
                 Effect::State(job) => apply_jobs.push(job),
                 Effect::Log(job) => wal_jobs.push(job),
                 Effect::Store(job) => {
@@ -183,5 +192,16 @@ impl<F: Frontend> Driver<F> {
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });
+    }
+}
+
+/// Takes the next effect if it is a message to `peer`.
+fn next_message<M: StateMachine>(
+    effects: &mut Peekable<impl Iterator<Item = Effect<M>>>,
+    peer: NodeId,
+) -> Option<NodeMessage> {
+    match effects.next_if(|effect| matches!(effect, Effect::Send { to, .. } if *to == peer)) {
+        Some(Effect::Send { message, .. }) => Some(message),
+        _ => None,
     }
 }
