@@ -1,214 +1,195 @@
-//! Measures the engine alone beside dragonboat: three processes each, on loopback, with fsync.
+//! Measures the engine alone beside other Raft libraries: three processes each, on loopback, with fsync.
 //! README.md describes the load and the options.
 //!
-//! This file is the driver. `member.rs` and `dragonboat/main.go` are the two kinds of member, which
-//! take the same arguments and speak the same line protocol on standard input and output:
+//! This file is the driver. The members are `member.rs`, `rust/` and `dragonboat/`. They take the same
+//! arguments, and speak the same line protocol on standard input and output:
 //!
 //! ```text
-//! arguments: DATA_DIR GROUPS OWN_INDEX ADDRESS ADDRESS ADDRESS
+//! arguments: SYSTEM DATA_DIR GROUPS OWN_INDEX ADDRESS ADDRESS ADDRESS
 //! (start)                                  -> 0, once every group has applied a command from here
 //! run BYTES CLIENTS WARMUP_MS MEASURE_MS   -> MEASURED ACKNOWLEDGED FAILED P99_MICROSECONDS
 //! total                                    -> the number of non-empty commands applied in all groups
+//! led                                      -> the number of groups led here, which later loads keep to
 //! ```
+//!
+//! With `UNBATCHED` in its environment, a member puts one command in each entry. The dragonboat member
+//! always does, and lacks `led`.
 
+mod clients;
 mod counter;
 mod member;
+mod processes;
 
+use processes::{Cluster, System, is_dragonboat};
 use std::error::Error;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitCode, Stdio};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-const USAGE: &str = "options: --groups N,... --bytes N,... --clients N --seconds N --dir PATH \
-                     --peer pebble|tan|none";
-/// Number of Raft groups in the baseline run. The throughput with more groups is reported as a
-/// fraction of the baseline's.
-const BASELINE_GROUPS: u64 = 48;
+const USAGE: &str = "options: --groups N,... --bytes N,... --clients N --total-clients N,... \
+                     --seconds N --dir PATH --at all|leaders --batches true|false \
+                     --peer raft-rs|openraft|pebble|tan|none,...";
+const PEERS: [&str; 4] = ["raft-rs", "openraft", "pebble", "tan"];
 
 struct Options {
     groups: Vec<u64>,
     bytes: Vec<u64>,
-    /// Number of concurrent clients in each of the three member processes.
-    clients: u64,
+    /// Numbers of concurrent clients in the three processes together.
+    clients: Vec<u64>,
     seconds: u64,
     dir: PathBuf,
-    /// The log store of dragonboat, the Go Raft library to compare with. `none` skips dragonboat.
-    peer: String,
+    is_at_leaders: bool,
+    is_batched: bool,
+    peers: Vec<String>,
 }
 
 impl Options {
     fn parse(args: &[String]) -> Result<Options> {
         let mut options = Options {
-            groups: vec![1, BASELINE_GROUPS, 1024, 4096],
+            groups: vec![1, 48, 1024, 4096],
             bytes: vec![16, 256],
-            clients: 1024,
+            clients: vec![3072],
             seconds: 10,
             dir: env!("CARGO_TARGET_TMPDIR").into(),
-            peer: "pebble".into(),
+            is_at_leaders: false,
+            is_batched: true,
+            peers: vec!["raft-rs".into(), "openraft".into()],
         };
-        let positive = |text: &str| -> Result<u64> {
-            let number = text.parse().ok().filter(|number| *number > 0);
-            Ok(number.ok_or_else(|| format!("{text:?} is not a positive number"))?)
-        };
-        let list = |text: &str| text.split(',').map(positive).collect::<Result<Vec<_>>>();
+
         // Cargo passes `--bench` to every benchmark.
         let mut args = args.iter().map(String::as_str).filter(|arg| *arg != "--bench");
         while let Some(flag) = args.next() {
             match (flag, args.next().ok_or(USAGE)?) {
-                ("--groups", value) => options.groups = list(value)?,
-                ("--bytes", value) => options.bytes = list(value)?,
-                ("--clients", value) => options.clients = positive(value)?,
+                ("--groups", value) => options.groups = positives(value)?,
+                ("--bytes", value) => options.bytes = positives(value)?,
+                ("--clients", value) => options.clients = vec![3 * positive(value)?],
+                ("--total-clients", value) => options.clients = positives(value)?,
                 ("--seconds", value) => options.seconds = positive(value)?,
                 ("--dir", value) => options.dir = value.into(),
-                ("--peer", value @ ("pebble" | "tan" | "none")) => options.peer = value.into(),
+                ("--at", value @ ("all" | "leaders")) => options.is_at_leaders = value == "leaders",
+                ("--batches", value @ ("true" | "false")) => options.is_batched = value == "true",
+                ("--peer", "none") => options.peers.clear(),
+                ("--peer", value) if value.split(',').all(|name| PEERS.contains(&name)) => {
+                    options.peers = value.split(',').map(String::from).collect()
+                }
                 _ => return Err(USAGE.into()),
             }
         }
+
+        if options.is_at_leaders && options.peers.iter().any(|name| is_dragonboat(name)) {
+            return Err("the dragonboat member does not support `--at leaders`".into());
+        }
         Ok(options)
     }
-}
 
-/// Three member processes. Dropping the cluster kills them and removes their data.
-struct Cluster {
-    members: Vec<(Child, BufReader<ChildStdout>)>,
-    dir: PathBuf,
-    /// Numbers of acknowledged and failed commands in all loads so far.
-    acknowledged: u64,
-    failed: u64,
-}
-
-impl Cluster {
-    fn start(program: &Path, first_arg: &str, groups: u64, parent: &Path) -> Result<Cluster> {
-        let dir = parent.join(format!("engine-bench-{}", std::process::id()));
-        std::fs::create_dir_all(&dir)?;
-        let mut cluster = Cluster { members: Vec::new(), dir, acknowledged: 0, failed: 0 };
-        let mut addresses = Vec::new();
-        for listener in [(); 3].map(|()| TcpListener::bind("127.0.0.1:0")) {
-            addresses.push(listener?.local_addr()?.to_string());
-        }
-        for index in 0..3 {
-            let mut command = Command::new(program);
-            command.arg(first_arg).arg(cluster.dir.join(index.to_string()));
-            command.args([groups.to_string(), index.to_string()]).args(&addresses);
-            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-            let output = BufReader::new(child.stdout.take().expect("it is piped"));
-            cluster.members.push((child, output));
-        }
-        cluster.replies::<1>()?;
-        Ok(cluster)
-    }
-
-    /// Sends a line to all members at once, and returns their replies.
-    fn ask<const N: usize>(&mut self, line: &str) -> Result<Vec<[u64; N]>> {
-        for (child, _) in &mut self.members {
-            writeln!(child.stdin.as_mut().expect("it is piped"), "{line}")?;
-        }
-        self.replies()
-    }
-
-    fn replies<const N: usize>(&mut self) -> Result<Vec<[u64; N]>> {
-        let mut replies = Vec::new();
-        for (_, output) in &mut self.members {
-            let mut line = String::new();
-            output.read_line(&mut line)?;
-            let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
-            replies.push(numbers.try_into().map_err(|_| format!("a member failed: {line:?}"))?);
-        }
-        Ok(replies)
+    /// Returns each combination of a command size and a number of clients.
+    fn loads(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.bytes.iter().flat_map(|bytes| self.clients.iter().map(|clients| (*bytes, *clients)))
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for (child, _) in &mut self.members {
-            let _ = child.kill().and_then(|()| child.wait());
-        }
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
+fn positive(text: &str) -> Result<u64> {
+    let number = text.parse().ok().filter(|number| *number > 0);
+    Ok(number.ok_or_else(|| format!("{text:?} is not a positive number"))?)
+}
+
+fn positives(text: &str) -> Result<Vec<u64>> {
+    text.split(',').map(positive).collect()
 }
 
 struct Measurement {
     per_second: f64,
     /// The highest of the three members' 99th percentiles.
     p99_ms: f64,
+    /// Of all three processes, including their clients.
+    cpu_us_per_command: Option<f64>,
     failed: u64,
 }
 
-impl Measurement {
-    fn columns(&self) -> String {
-        format!("{:.0} | {:.1} | {}", self.per_second, self.p99_ms, self.failed)
+/// Divides the clients among the members: equally, or by the groups that each leads.
+fn share_clients(cluster: &mut Cluster, clients: u64, options: &Options) -> Result<Vec<u64>> {
+    let weights = match options.is_at_leaders {
+        true => cluster.ask::<1>(|_| "led".into())?.concat(),
+        false => vec![1; 3],
+    };
+    let whole: u64 = weights.iter().sum();
+    if whole == 0 {
+        return Err("no group has a leader".into());
     }
+
+    // Rounding the running sum gives every client to exactly one member.
+    let up_to = |member| (clients * weights[..member].iter().sum::<u64>()).div_ceil(whole);
+    Ok((0..3).map(|member| up_to(member + 1) - up_to(member)).collect())
 }
 
-/// Runs one load on the cluster, and checks that the replicas applied what was acknowledged.
-fn measure(cluster: &mut Cluster, bytes: u64, options: &Options) -> Result<Measurement> {
-    let (clients, measure_ms) = (options.clients, options.seconds * 1000);
-    let run = format!("run {bytes} {clients} {} {measure_ms}", measure_ms / 5);
-    let replies = cluster.ask::<4>(&run)?;
+/// Runs one load on the cluster.
+fn measure(cluster: &mut Cluster, load: (u64, u64), options: &Options) -> Result<Measurement> {
+    let (bytes, clients) = load;
+    let shares = share_clients(cluster, clients, options)?;
+    let measure_ms = options.seconds * 1000;
+    let run = |member| format!("run {bytes} {} {} {measure_ms}", shares[member], measure_ms / 5);
+
+    let cpu_before_us = cluster.cpu_us();
+    let replies = cluster.ask::<4>(run)?;
+    let cpu_us = cluster.cpu_us().zip(cpu_before_us).map(|(after, before)| after - before);
+
     let [measured, acknowledged, failed] =
         [0, 1, 2].map(|column| replies.iter().map(|reply| reply[column]).sum::<u64>());
     cluster.acknowledged += acknowledged;
     cluster.failed += failed;
-    for [applied] in cluster.ask("total")? {
-        let Cluster { acknowledged, failed, .. } = *cluster;
+    check_totals(cluster)?;
+
+    let p99_us = replies.iter().map(|reply| reply[3]).max().unwrap_or(0);
+    Ok(Measurement {
+        per_second: measured as f64 / options.seconds as f64,
+        p99_ms: p99_us as f64 / 1000.0,
+        cpu_us_per_command: cpu_us.map(|cpu_us| cpu_us as f64 / acknowledged as f64),
+        failed,
+    })
+}
+
+/// Checks that every member has applied what was acknowledged.
+fn check_totals(cluster: &mut Cluster) -> Result<()> {
+    let Cluster { acknowledged, failed, .. } = *cluster;
+    for [applied] in cluster.ask(|_| "total".into())? {
         if !(acknowledged..=acknowledged + failed).contains(&applied) {
             let counts = format!("{acknowledged} were acknowledged and {failed} failed");
             return Err(format!("a member applied {applied} commands, but {counts}").into());
         }
     }
-    let p99_us = replies.iter().map(|reply| reply[3]).max().unwrap_or(0);
-    let per_second = measured as f64 / options.seconds as f64;
-    Ok(Measurement { per_second, p99_ms: p99_us as f64 / 1000.0, failed })
+    Ok(())
 }
 
-fn build_dragonboat() -> Result<PathBuf> {
-    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dragonboat-member");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("dragonboat");
-    let built = Command::new("go").args(["build", "-o"]).arg(&program).current_dir(source).status();
-    match built.is_ok_and(|status| status.success()) {
-        true => Ok(program),
-        false => Err("`go build` failed; install Go, or pass `--peer none`".into()),
-    }
+/// Runs all loads on one cluster, because creating thousands of groups can take minutes.
+fn measure_all(system: &System, groups: u64, options: &Options) -> Result<Vec<Measurement>> {
+    let mut cluster = Cluster::start(system, groups, options.is_batched, &options.dir)?;
+    options.loads().map(|load| measure(&mut cluster, load, options)).collect()
 }
 
 fn compare(options: &Options) -> Result<()> {
-    let (ours, dir) = (std::env::current_exe()?, &options.dir);
-    let theirs = (options.peer != "none").then(build_dragonboat).transpose()?;
-    let Options { clients, seconds, peer, .. } = options;
-    println!("3 x {clients} clients, {seconds} s per load, dragonboat's log store: {peer}\n");
-    println!(
-        "| bytes | groups | quorate/s | p99 ms | failed | dragonboat/s | p99 ms | failed | ratio |"
-    );
-    println!("|---|---|---|---|---|---|---|---|---|");
-    let mut rates = Vec::new();
-    for &groups in &options.groups {
-        // Creating thousands of groups can take minutes, so start one cluster and measure all
-        // command sizes on it.
-        let measure_sizes = |program: &Path, first_arg: &str| -> Result<Vec<Measurement>> {
-            let mut cluster = Cluster::start(program, first_arg, groups, dir)?;
-            options.bytes.iter().map(|&bytes| measure(&mut cluster, bytes, options)).collect()
-        };
-        let own = measure_sizes(&ours, "member")?;
-        let others = theirs.as_ref().map(|program| measure_sizes(program, peer)).transpose()?;
-        for (at, (&bytes, own)) in options.bytes.iter().zip(own).enumerate() {
-            let mut rest = "- | - | - | -".to_string();
-            if let Some(other) = others.as_ref().map(|all| &all[at]) {
-                rest = format!("{} | {:.2}", other.columns(), own.per_second / other.per_second);
-            }
-            println!("| {bytes} | {groups} | {} | {rest} |", own.columns());
-            rates.push((bytes, groups, own.per_second));
-        }
+    let mut systems = vec![System::engine()?];
+    for name in &options.peers {
+        systems.push(System::peer(name)?);
     }
-    println!();
-    for &(bytes, groups, rate) in rates.iter().filter(|it| it.1 > BASELINE_GROUPS) {
-        if let Some(baseline) = rates.iter().find(|it| (it.0, it.1) == (bytes, BASELINE_GROUPS)) {
-            let share = rate / baseline.2;
-            println!(
-                "quorate, {bytes} B, {groups} groups: {share:.2} of the {BASELINE_GROUPS}-group rate"
-            );
+
+    println!(
+        "| groups | bytes | clients | system | commands/s | p99 ms | CPU µs | failed | quorate ÷ it |"
+    );
+    println!("|--:|--:|--:|---|--:|--:|--:|--:|--:|");
+    for &groups in &options.groups {
+        let results = systems.iter().map(|system| measure_all(system, groups, options));
+        let results: Vec<_> = results.collect::<Result<_>>()?;
+
+        for (at, (bytes, clients)) in options.loads().enumerate() {
+            for (System { name, .. }, result) in systems.iter().zip(&results) {
+                let Measurement { per_second, p99_ms, cpu_us_per_command, failed } = result[at];
+                let cpu = cpu_us_per_command.map_or("-".into(), |us| format!("{us:.1}"));
+                let ratio = results[0][at].per_second / per_second;
+
+                print!("| {groups} | {bytes} | {clients} | {name} ");
+                println!("| {per_second:.0} | {p99_ms:.1} | {cpu} | {failed} | {ratio:.2} |");
+            }
         }
     }
     Ok(())
@@ -217,7 +198,7 @@ fn compare(options: &Options) -> Result<()> {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.split_first() {
-        Some((first, rest)) if first == "member" => member::run(rest),
+        Some((first, rest)) if first == "quorate" => member::run(rest),
         _ => Options::parse(&args).and_then(|options| compare(&options)),
     };
     result.map_or_else(

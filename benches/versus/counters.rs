@@ -102,19 +102,23 @@ fn counts(cluster: &Cluster) -> Counts {
     ]);
     let mut add = |name, count: f64| *counts.entry(name).or_default() += count;
     for member in cluster.members() {
-        let proc = format!("/proc/{}", member.pid());
-        let io = std::fs::read_to_string(format!("{proc}/io")).unwrap_or_default();
+        let io = std::fs::read_to_string(format!("/proc/{}/io", member.pid())).unwrap_or_default();
         add("write-calls", field(&io, "syscw:"));
-        for task in std::fs::read_dir(format!("{proc}/task")).expect("a running member").flatten() {
-            let status = std::fs::read_to_string(task.path().join("status")).unwrap_or_default();
-            add("waits", field(&status, "voluntary_ctxt_switches:"));
-        }
+        add("waits", waits(member.pid()));
         let (_, metrics) =
             harness::http_get(&member.client(), "/metrics").expect("a running member");
         add("log-syncs", field(&metrics, "etcd_disk_wal_fsync_duration_seconds_count"));
         add("log-bytes", field(&metrics, "etcd_disk_wal_write_bytes_total"));
     }
     counts
+}
+
+/// Returns how often the threads of a process have gone to sleep.
+pub fn waits(pid: u32) -> f64 {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a running member").flatten();
+    let statuses =
+        tasks.filter_map(|task| std::fs::read_to_string(task.path().join("status")).ok());
+    statuses.map(|status| field(&status, "voluntary_ctxt_switches:")).sum()
 }
 
 /// Parses the number on the first line of `text` that starts with `name`.

@@ -69,7 +69,10 @@ pub fn serve_if_member() {
 fn write(queue: &Queue, dir: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     let file = File::create(dir.join("log"))?;
-    file.write_all_at(&vec![0; FILE_BYTES], 0)?;
+    // One large write would fill the page cache with large folios, which slow down each sync.
+    for offset in (0..FILE_BYTES).step_by(BLOCK_BYTES) {
+        file.write_all_at(&[0; BLOCK_BYTES], offset as u64)?;
+    }
     file.sync_all()?;
     let (mut revision, mut offset, mut block) = (1, 0, Vec::new());
     loop {

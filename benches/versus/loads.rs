@@ -2,6 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::grpc::{Connection, Outcome};
+use crate::updates::Updates;
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_raft::types::prng::Prng;
@@ -15,13 +16,18 @@ pub const KEY_SPACE: u64 = 30_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     Put,
-    Get { serializable: bool },
+    /// Kubernetes' write: see `updates`.
+    Update,
+    Get {
+        serializable: bool,
+    },
 }
 
 impl Load {
     pub fn name(self) -> &'static str {
         match self {
             Load::Put => "put",
+            Load::Update => "update of a pod",
             Load::Get { serializable: false } => "get (linearizable)",
             Load::Get { serializable: true } => "get (serializable)",
         }
@@ -63,6 +69,10 @@ pub async fn run_until(
         connections.push(Connection::open(address).await.expect("the server accepts connections"));
     }
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
+    let updates = match load {
+        Load::Update => Some(Updates::begin(&connections[0], clients).await),
+        _ => None,
+    };
     let latencies = Rc::new(RefCell::new(Vec::<u32>::with_capacity(1 << 20)));
     let failures = Rc::new(Cell::new(0_u64));
     let counted_from = Instant::now() + warm_up;
@@ -72,6 +82,7 @@ pub async fn run_until(
         let connection = connections[client % connections.len()].clone();
         let (value, latencies, failures) = (value.clone(), latencies.clone(), failures.clone());
         let should_stop = should_stop.clone();
+        let mut updater = updates.as_ref().map(|updates| updates.updater(client));
         let mut state = 0x9e37_79b9_u64.wrapping_mul(client as u64 + 1) | 1;
         tasks.push(tokio::task::spawn_local(async move {
             while !should_stop.get() {
@@ -80,7 +91,11 @@ pub async fn run_until(
                 state ^= state >> 7;
                 state ^= state << 17;
                 let key = Bytes::from(format!("key-{:012}", state % KEY_SPACE));
-                if let Err(text) = request(&connection, load, key, value.clone()).await {
+                let outcome = match &mut updater {
+                    Some(updater) => updater.update_next(&connection).await,
+                    None => request(&connection, load, key, value.clone()).await,
+                };
+                if let Err(text) = outcome {
                     if failures.replace(failures.get() + 1) == 0 {
                         eprintln!("first failure: {text}");
                     }
@@ -101,6 +116,10 @@ pub async fn run_until(
     }
     let used = cluster.cpu_seconds() - cpu;
     let took = counted_from.elapsed().as_secs_f64();
+    if let Some(updates) = updates {
+        updates.end(&connections[0]).await;
+    }
+
     let mut latencies = latencies.take();
     latencies.sort_unstable();
     let at = |share: f64| {
@@ -137,6 +156,7 @@ pub async fn request(connection: &Connection, load: Load, key: Bytes, value: Byt
             let put = pb::PutRequest { key, value, ..Default::default() };
             connection.call::<_, pb::PutResponse>("/etcdserverpb.KV/Put", &put).await?;
         }
+        Load::Update => unreachable!("an update needs the key's revision, which `Updater` keeps"),
         Load::Get { serializable } => {
             let get = pb::RangeRequest { key, serializable, ..Default::default() };
             connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get).await?;

@@ -30,6 +30,7 @@ mod kubernetes;
 mod large;
 mod leases;
 mod loads;
+mod lone;
 mod migration;
 mod mix;
 mod nodes;
@@ -40,6 +41,7 @@ mod steady;
 mod threads;
 mod throughput;
 mod tls;
+mod updates;
 mod watch;
 
 use clap::Parser;
@@ -82,6 +84,10 @@ struct Options {
     /// Only count the work per put, and compare it with benches/counters.txt or write it there.
     #[arg(long, value_parser = ["compare", "write"], group = "mode")]
     counters: Option<String>,
+    /// Only count the system calls, wake-ups and peer messages of a lone request on three members.
+    /// Needs strace and ss.
+    #[arg(long, group = "mode")]
+    lone: bool,
     /// Only run a Kubernetes-like load for this many minutes, on etcd if --etcd is given.
     #[arg(long, group = "mode")]
     mix: Option<u64>,
@@ -153,7 +159,7 @@ struct Options {
     /// Only measure TLS throughput and handshakes per second, including each of --builds.
     #[arg(long, group = "mode")]
     tls_only: bool,
-    /// Only measure puts, on each of these Quorate binaries in turn.
+    /// Only measure writes, on each of these Quorate binaries in turn.
     #[arg(long, value_delimiter = ',')]
     builds: Vec<PathBuf>,
     /// File to which --mix writes its figures, one line per minute.
@@ -195,6 +201,10 @@ fn main() {
 async fn run(options: &Options) -> bool {
     if let Some(what) = &options.counters {
         return counters::run(options, what == "write").await;
+    }
+    if options.lone {
+        lone::run(options).await;
+        return false;
     }
     if let Some(count) = options.leases {
         return leases::run(options, count).await;

@@ -114,7 +114,18 @@ pub fn object(number: u64, version: u64) -> (String, Bytes) {
     }
 }
 
-fn container(template: &mut Draws, name: &str, fields: &mut String) -> (Message, String) {
+/// The lowest and the highest number of a pod's containers, and of each one's environment variables.
+struct PodSize {
+    containers: (u64, u64),
+    variables: (u64, u64),
+}
+
+fn container(
+    template: &mut Draws,
+    name: &str,
+    size: &PodSize,
+    fields: &mut String,
+) -> (Message, String) {
     let image = template.image();
     let mut container = message().bytes(1, name).bytes(2, &image);
     *fields +=
@@ -123,7 +134,7 @@ fn container(template: &mut Draws, name: &str, fields: &mut String) -> (Message,
         let (first, second) = (template.word(), template.word());
         container = container.bytes(4, format!("--{first}-{second}={}", template.0.below(5_000)));
     }
-    for _ in 0..template.0.between(15, 45) {
+    for _ in 0..template.0.between(size.variables.0, size.variables.1) {
         let (service, team) = (template.word(), template.word());
         let (suffix, value) = match template.0.below(5) {
             0 => ("URL", format!("https://{service}.{team}.svc.cluster.local:8443/v1")),
@@ -158,6 +169,15 @@ fn container(template: &mut Draws, name: &str, fields: &mut String) -> (Message,
 
 /// Returns the key and the value of a version of pod number `number`.
 pub fn pod(number: u64, version: u64) -> (String, Bytes) {
+    pod_of_size(number, version, PodSize { containers: (2, 3), variables: (15, 45) })
+}
+
+/// Returns a version of a pod of 3 to 4 kB.
+pub fn small_pod(number: u64, version: u64) -> Bytes {
+    pod_of_size(number, version, PodSize { containers: (1, 1), variables: (0, 1) }).1
+}
+
+fn pod_of_size(number: u64, version: u64, size: PodSize) -> (String, Bytes) {
     let (mut template, mut own) = (Draws::of(1, number / PODS_PER_TEMPLATE), Draws::of(2, number));
     let namespace = format!("{}-{}", template.word(), template.0.below(30));
     let (app, hash) = (format!("{}-{}", template.word(), template.word()), template.hex(10));
@@ -176,9 +196,9 @@ pub fn pod(number: u64, version: u64) -> (String, Bytes) {
         );
     }
     status_fields += r#"},"f:containerStatuses":{},"f:hostIP":{},"f:phase":{},"f:podIP":{}}}"#;
-    for _ in 0..template.0.between(2, 3) {
+    for _ in 0..template.0.between(size.containers.0, size.containers.1) {
         let name = template.word();
-        let (container, image) = container(&mut template, name, &mut fields);
+        let (container, image) = container(&mut template, name, &size, &mut fields);
         spec = spec.bytes(2, container);
         let state = message().bytes(1, name).number(4, 1).number(5, version).bytes(6, &image);
         let state = state.bytes(7, format!("{image}@sha256:{}", template.hex(64)));

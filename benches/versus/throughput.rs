@@ -1,4 +1,4 @@
-//! Measures put and get throughput at increasing numbers of clients, and compares it with etcd and
+//! Measures the throughput of writes and gets at increasing numbers of clients, and compares it with etcd and
 //! with the minimal server in `floor`.
 
 use crate::cluster::{Cluster, Kind};
@@ -30,15 +30,19 @@ pub async fn run(options: &Options, members: usize, clients: &[usize], secure: b
     );
     let has_floor = members == 1 && !secure;
     let clusters = servers(options, members, secure, has_floor).await;
-    let loads = [Load::Put, Load::Get { serializable: false }, Load::Get { serializable: true }];
-    for load in loads {
+    let gets = [false, true].map(|serializable| Load::Get { serializable });
+
+    for load in [Load::Update, Load::Put].into_iter().chain(gets) {
+        // The minimal server, which is last, has neither txns nor watches.
+        let count = clusters.len() - usize::from(has_floor && load == Load::Update);
+        let clusters = &clusters[..count];
         for &clients in clients {
-            report(load, clients, &clusters, &run_rounds(options, &clusters, load, clients).await);
+            report(load, clients, clusters, &run_rounds(options, clusters, load, clients).await);
         }
     }
 }
 
-/// Compares the put throughput of the Quorate binaries in `--builds`, for example before and after
+/// Compares the write throughput of the Quorate binaries in `--builds`, for example before and after
 /// a change.
 pub async fn compare_builds(options: &Options) {
     for &members in &options.members {
@@ -47,9 +51,13 @@ pub async fn compare_builds(options: &Options) {
         for cluster in &clusters {
             loads::wait_ready(cluster).await;
         }
-        for &clients in &options.clients {
-            println!("== {members} member(s), {clients} clients: puts/s, p50 ms, p99 ms, cpu us");
-            let all = run_rounds(options, &clusters, Load::Put, clients).await;
+        let cases = |load| options.clients.iter().map(move |clients| (load, *clients));
+        for (load, clients) in [Load::Update, Load::Put].into_iter().flat_map(cases) {
+            let name = load.name();
+            println!(
+                "== {members} member(s), {clients} clients, {name}: 1/s, p50 ms, p99 ms, cpu us"
+            );
+            let all = run_rounds(options, &clusters, load, clients).await;
             for (build, rounds) in options.builds.iter().zip(all) {
                 let Metrics { per_second, p50_ms, p99_ms, cpu_us } = medians(&rounds);
                 let build = build.display();

@@ -1,4 +1,4 @@
-//! mimalloc, as `build.rs` compiles it. Each binary installs it as its global allocator.
+//! mimalloc, as `build_allocator.rs` compiles it. Each binary installs it as its global allocator.
 //!
 //! It serves 6 to 15 per cent more requests per second than glibc's allocator, and a restore takes a
 //! tenth less time.

@@ -1,26 +1,30 @@
 //! Counts what a command costs three members, by layer. README.md describes the loads.
 
+#[path = "../../../cli/src/allocator.rs"]
+#[expect(dead_code, reason = "only the server releases memory")]
+mod allocator;
 mod cluster;
 #[path = "../counter.rs"]
 mod counter;
+mod loads;
+#[path = "../../versus/objects.rs"]
+#[expect(dead_code, reason = "the meter writes only small pods")]
+mod objects;
 
+use allocator::Mimalloc;
 use cluster::{Cluster, LAYERS, Load};
-use quorate_engine::core::action::{Action, Token};
-use quorate_engine::managed::{MachineType, Managed, Operation, Settings};
-use quorate_engine::{InMemory, StateMachine};
-use quorate_kv::mvcc::Keyspace;
-use quorate_kv::types::command::{Command as KvCommand, PutRequest};
+use quorate_engine::StateMachine;
 use quorate_storage::io::MemDisk;
-use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
-use std::alloc::System;
+use stats_alloc::StatsAlloc;
 use std::process::{Command, ExitCode};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 #[global_allocator]
-static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+static ALLOCATOR: StatsAlloc<Mimalloc> = StatsAlloc::new(Mimalloc);
 
-const USAGE: &str = "usage: meter [--allocations] [GROUPS[+IDLE]|put]...";
+const USAGE: &str =
+    "usage: meter [--allocations] [GROUPS[+IDLE]|put|update|update-watched-everywhere]...";
 /// Makes the program measure one load, and print its raw counts.
 const CHILD: &str = "--child";
 const WARMUP_MS: u64 = 3_000;
@@ -40,36 +44,12 @@ fn main() -> ExitCode {
 }
 
 fn measure(load: &str) -> Result<()> {
-    if load == "put" {
-        let propose = |group, id, number| {
-            let (key, value) = (format!("{:016}", number % 30_000).into(), vec![7; 256].into());
-            let put = KvCommand::Put(PutRequest { key, value, ..PutRequest::default() });
-            quorate_kv::Request::from(put).into_action(group, id)
-        };
-        let extension = Default::default();
-        count(Load::<Keyspace> {
-            extension,
-            groups: 1,
-            idle: 0,
-            clients: 34,
-            round_ms: 5,
-            propose,
-        });
-        return Ok(());
+    match load {
+        "put" => count(loads::puts()),
+        "update" => count(loads::updates(1)),
+        "update-watched-everywhere" => count(loads::updates(3)),
+        groups => count(loads::commands(groups).ok_or(USAGE)?),
     }
-    let machine_type = MachineType::of::<InMemory<counter::Counter>>();
-    let (groups, idle) = load.split_once('+').unwrap_or((load, "0"));
-    count(Load::<Managed> {
-        extension: Settings::new(machine_type, Default::default()),
-        groups: groups.parse().ok().filter(|groups| (1..=16_384).contains(groups)).ok_or(USAGE)?,
-        idle: idle.parse().ok().filter(|idle| *idle <= 16_384).ok_or(USAGE)?,
-        clients: 1024,
-        round_ms: 50,
-        propose: |group, id, _| {
-            let command = Operation::Apply(b"\x10sixteen bytes...".to_vec().into()).into();
-            Action::Propose { group, token: Token(id.seq), command }
-        },
-    });
     Ok(())
 }
 
@@ -90,7 +70,8 @@ fn count<M: StateMachine>(load: Load<M>) {
 }
 
 fn report_all(loads: &[&str], has_callgrind: bool) -> Result<()> {
-    let loads = if loads.is_empty() { &["1", "1+4095", "48", "4096", "put"] } else { loads };
+    let loads =
+        if loads.is_empty() { &["1", "1+4095", "48", "4096", "put", "update"] } else { loads };
     loads.iter().try_for_each(|load| report(load, has_callgrind))
 }
 
