@@ -144,6 +144,8 @@ fn names(finding: &Finding, host: usize) -> bool {
 fn check_named(found: &[Finding], lasting: &LastingFault) -> Checked {
     let (kinds, words): (&[&str], _) = match (lasting.fault, lasting.device()) {
         (Fault::CutLink, _) => (UNCONNECTED, "messages"),
+        // A handshake over such a link times out.
+        (Fault::LossyLink, _) if lasting.delay_us >= SECOND => (UNCONNECTED, "messages"),
         (Fault::CrashLoop, _) => (&["unreachable"], "connection"),
         (Fault::Starved, _) => (&["unreachable"], "CPU"),
         (_, None) => (&[], "messages"),

@@ -100,6 +100,12 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
         let began_us = probe.ended_us.saturating_sub(world.plan.election_us() / 2);
         let read = Request { began_us, end: RequestEnd::Unanswered, ..probe };
         world.recorder.check(lock(&run.judge).check_wait(&read));
+    } else if says("request timed out") {
+        // The read, and so its timeout, begins only after the wait for a leader.
+        let latest_us = began_us + world.plan.election_us() / 2;
+        let timeout_us = lock(&run.judge).timing.request_timeout_us;
+        let began_us = probe.ended_us.saturating_sub(timeout_us).clamp(began_us, latest_us);
+        run.judge(&Request { began_us, ..probe });
     } else if !(has_bad_disk && says("disk does not keep up")) {
         run.judge(&probe);
     }

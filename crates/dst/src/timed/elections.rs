@@ -130,10 +130,21 @@ impl Judge {
         terms.len() as u64
     }
 
+    /// Returns whether each other member is a tiebreaker, or has a hung disk.
+    fn is_only_one_fit(&self, member: usize, now_us: u64) -> bool {
+        let is_unfit = |other: usize| {
+            let mut faults = self.faults.begun_by(now_us).filter(|it| it.affects(other));
+            self.tiebreakers.contains(&other)
+                || faults.any(|it| matches!(it.fault, Fault::HungStore | Fault::HungWal))
+        };
+        (0..self.timing.members).filter(|other| *other != member).all(is_unfit)
+    }
+
     /// Each trouble may move the leadership away and back. A member in a crash loop gets it back only
     /// until its wait, which doubles, is longer than it stays up.
     fn check_count(&self, now_us: u64, group: GroupId) -> Checked {
         let mut troubles = 1 + self.single_events;
+        let mut stopgaps = 0;
         for lasting in self.faults.begun_by(now_us) {
             troubles += 1;
             if lasting.fault == Fault::CrashLoop {
@@ -143,8 +154,12 @@ impl Judge {
                 troubles += (1 + self.single_events) * (1 + u64::from(doublings));
 
                 // A cluster that has no quorum without the member may need an election after each crash.
+                let crashes = self.absences(lasting.members[0], 0, now_us).count() as u64;
                 if self.timing.members <= 2 {
-                    troubles += self.absences(lasting.members[0], 0, now_us).count() as u64;
+                    troubles += crashes;
+                } else if self.is_only_one_fit(lasting.members[0], now_us) {
+                    // The impaired member may win, hand over to the tiebreaker, and that give it back.
+                    stopgaps += 3 * crashes;
                 }
             }
         }
@@ -155,7 +170,8 @@ impl Judge {
 
         let (elections, lasting) = (self.elections(group), self.faults.describe(now_us));
         let detours = self.detours.iter().filter(|(of, _)| *of == group).count() as u64;
-        let explained = 2 * troubles + detours + self.late_arrivals.get(&group).unwrap_or(&0);
+        let explained =
+            2 * troubles + stopgaps + detours + self.late_arrivals.get(&group).unwrap_or(&0);
         let check = |cause: &str| {
             ensure!(
                 elections <= explained,
