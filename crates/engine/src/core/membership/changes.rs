@@ -58,6 +58,8 @@ pub struct Membership {
     confs_waiting: VecDeque<WaitingConf>,
     /// Changes that look invalid, but may not be once this leader has applied its log.
     doubtful: Vec<Doubtful>,
+    /// The requests that were valid when they arrived, and until when they may still be refused.
+    admitted: VecDeque<(Requester, u64)>,
     /// Whether this process has seen a proposal to create a group.
     has_seen_creation: bool,
     read: MembershipRead,
@@ -148,7 +150,10 @@ impl Membership {
         }
 
         let error = match self.validate(facts, requester.id, change.clone()) {
-            Ok(valid) => return self.propose(facts, root, requester.id, valid, out),
+            Ok(valid) => {
+                self.admit(facts, requester);
+                return self.propose(facts, root, requester.id, valid, out);
+            }
             Err(error) => error,
         };
 
@@ -161,9 +166,28 @@ impl Membership {
         }
     }
 
+    fn admit(&mut self, facts: &Facts, requester: Requester) {
+        if self.admitted.len() > WAITING_CONFS_MAX {
+            self.admitted.pop_front();
+        }
+        self.admitted.push_back((requester, facts.now_ms + facts.config.request_ms()));
+    }
+
+    /// Refuses a change that has become invalid before it could be appended.
+    fn refuse_admitted(&self, facts: &Facts, id: RequestId, error: Error, out: &mut Decisions) {
+        if id.origin == facts.config.origin {
+            return out.push(Decision::FailRequest { seq: id.seq, error });
+        }
+
+        if let Some((requester, _)) = self.admitted.iter().rfind(|(it, _)| it.id == id) {
+            requester.refuse(error, out);
+        }
+    }
+
     /// Forgets the waiting changes when a leadership ends. None may enter the log in a later term.
     pub fn on_deposed(&mut self) {
         self.confs_waiting.clear();
+        self.admitted.clear();
     }
 
     fn validate(
@@ -242,7 +266,7 @@ impl Membership {
 
         let leaves_joint = change == RootChange::LeaveJoint;
         if leaves_joint && !root.conf.is_joint() {
-            return fail_if_own(facts, id, Error::NotEnoughStarted, out);
+            return self.refuse_admitted(facts, id, Error::NotEnoughStarted, out);
         }
 
         let waits_for_joint = root.conf.is_joint() && !leaves_joint;
@@ -283,7 +307,7 @@ impl Membership {
 
         match reason {
             Dropped::ConfPending | Dropped::Transferring => self.wait_to_propose(facts, id, change),
-            Dropped::ConfInvalid => fail_if_own(facts, id, Error::MemberNotFound, out),
+            Dropped::ConfInvalid => self.refuse_admitted(facts, id, Error::MemberNotFound, out),
             _ => {}
         }
     }
@@ -295,6 +319,7 @@ impl Membership {
             self.handle(facts, root, doubtful.requester, doubtful.change, false, out);
         }
 
+        self.admitted.retain(|(_, until_ms)| facts.now_ms < *until_ms);
         self.confs_waiting.retain(|waiting| facts.now_ms < waiting.until_ms);
         let Some(WaitingConf { id, change, .. }) = self.confs_waiting.pop_front() else { return };
 
@@ -303,7 +328,7 @@ impl Membership {
         let checked = cluster.check(&change);
         match checked.and_then(|()| check_learners(cluster, &change, facts.config.learners_max)) {
             Ok(()) => self.propose(facts, root, id, change, out),
-            Err(error) => fail_if_own(facts, id, error, out),
+            Err(error) => self.refuse_admitted(facts, id, error, out),
         }
     }
 }
@@ -312,12 +337,6 @@ impl Requester {
     fn refuse(self, error: Error, out: &mut Decisions) {
         let message = NodeMessage::MembershipRefused { id: self.id, error };
         out.push(Decision::SendMembership { to: self.from, stamp: self.stamp, message });
-    }
-}
-
-fn fail_if_own(facts: &Facts, id: RequestId, error: Error, out: &mut Decisions) {
-    if id.origin == facts.config.origin {
-        out.push(Decision::FailRequest { seq: id.seq, error });
     }
 }
 
@@ -535,6 +554,23 @@ mod tests {
             leader.out,
             [Decision::FailRequest { seq: 9, error: Error::MemberNotFound }]
         );
+    }
+
+    #[test]
+    fn a_follower_learns_that_its_change_has_become_invalid() {
+        let mut leader = Leader::new();
+        let id = RequestId { origin: leader.facts.config.origin + 1, seq: 9 };
+        let Leader { facts, root, membership, out } = &mut leader;
+        membership.on_request(facts, root, (MEMBERS[1], id, Term::ZERO), Some(REMOVAL), out);
+        assert_eq!(leader.outcome(), Some(Ok(RootChange::Remove(MEMBERS[2]))));
+
+        // Another removal of the same member is in the log already.
+        let conf = RootChange::Remove(MEMBERS[2]).conf_change(id, &*leader.facts.cluster);
+        leader.membership.on_dropped(&leader.facts, &conf, Dropped::ConfPending, &mut leader.out);
+        cluster_mut(&mut leader.facts).members.remove(&MEMBERS[2]);
+
+        leader.tick();
+        assert_eq!(leader.outcome(), Some(Err(Error::MemberNotFound)));
     }
 
     #[test]
