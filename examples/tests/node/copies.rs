@@ -46,7 +46,7 @@ fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
     assert!(refused.contains(r#"include ["whole", "a"]"#), "{refused}");
 
     it.clear(&ALL, "incomplete-a");
-    WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(new, "id"));
+    WAIT.until("the move ends", || it.ask(new, "hosts a") == it.ask(new, "id"));
     assert_eq!(it.number(new, "get a"), sums[0]);
 }
 
@@ -62,7 +62,7 @@ fn a_move_never_keeps_only_a_wrong_replica() {
     assert_eq!([0, 2].map(|member| it.number(member, "get a")), [sum; 2]);
 
     assert_eq!(it.ask(1, "discard a"), "ok");
-    WAIT.until("the move ends", || it.ask(0, "hosts a") == it.ask(1, "id"));
+    WAIT.until("the move ends", || it.ask(1, "hosts a") == it.ask(1, "id"));
     assert_eq!(it.number(1, "get a"), sum);
 }
 
