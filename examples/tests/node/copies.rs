@@ -5,6 +5,15 @@ use crate::service::Service;
 use crate::tally;
 
 impl Service {
+    /// Creates a placed group, and waits until all three members serve it. A member that has not
+    /// registered by then gets its replica later, from a snapshot.
+    fn place_everywhere(&self, group: &str) {
+        assert_eq!(self.ask(0, &format!("place {group} 3")), "ok");
+        for member in ALL {
+            WAIT.until("it serves the group", || self.ask(member, &format!("get {group}")) == "0");
+        }
+    }
+
     /// Makes one replica of `group` differ, and returns the right sum.
     fn miscount(&self, member: usize, group: &str) -> u64 {
         let switch = format!("miscounts-{group}");
@@ -21,7 +30,7 @@ impl Service {
 #[test]
 fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
     let mut it = start(&["whole"]);
-    assert_eq!(it.ask(0, "place a 3"), "ok");
+    it.place_everywhere("a");
     let sums = ["add a 5", "add whole 3"].map(|line| it.number(0, line));
     it.set(&ALL, "incomplete-a");
 
@@ -53,7 +62,7 @@ fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
 #[test]
 fn a_move_never_keeps_only_a_wrong_replica() {
     let it = start(&[]);
-    assert_eq!(it.ask(0, "place a 3"), "ok");
+    it.place_everywhere("a");
     let sum = it.miscount(1, "a");
     assert_eq!(it.ask(0, &format!("pin a {}", it.ask(1, "id"))), "ok");
 
