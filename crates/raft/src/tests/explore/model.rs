@@ -102,8 +102,8 @@ pub struct State {
 }
 
 impl State {
-    /// Returns a 64-bit hash, by which the search recognizes a visited state. Among 10^8 states, the
-    /// chance that any two collide, so that one is skipped, is about 1 in 3,700.
+    /// Returns a 64-bit hash of everything but the messages in flight. Among 10^7 such hashes, the
+    /// chance that any two collide, so that a state may be skipped, is about 1 in 370,000.
     pub fn fingerprint(&self) -> u64 {
         let mut hash = u64::from_le_bytes(self.used) ^ 0x243f_6a88_85a3_08d3;
         let mut add = |word: u64| {
@@ -114,15 +114,28 @@ impl State {
         };
         add(self.history.into());
         self.nodes.iter().for_each(|node| add((*node).into()));
-        self.inboxes.as_flattened().iter().for_each(|word| add(*word));
         hash
+    }
+
+    pub fn in_flight(&self) -> InFlight {
+        InFlight(self.inboxes)
     }
 
     /// Returns true if this state is `earlier` with more messages in flight.
     pub fn only_adds_messages_to(&self, earlier: &State) -> bool {
-        let mut words = self.inboxes.as_flattened().iter().zip(earlier.inboxes.as_flattened());
         (self.nodes, self.history, self.used) == (earlier.nodes, earlier.history, earlier.used)
-            && words.all(|(now, before)| now & before == *before)
+            && self.in_flight().includes(&earlier.in_flight())
+    }
+}
+
+/// The messages in flight to all nodes.
+#[derive(PartialEq, Eq)]
+pub struct InFlight([Inbox; NODES_MAX]);
+
+impl InFlight {
+    pub fn includes(&self, other: &InFlight) -> bool {
+        let mut words = self.0.as_flattened().iter().zip(other.0.as_flattened());
+        words.all(|(own, other)| own & other == *other)
     }
 }
 

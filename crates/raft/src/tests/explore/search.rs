@@ -1,7 +1,7 @@
 //! A depth-first search through all states of a `Model`, which shortens any failing history.
 
-use super::model::{Action, Model, State, WordHasher};
-use hashbrown::HashSet;
+use super::model::{Action, InFlight, Model, State, WordHasher};
+use hashbrown::HashMap;
 use std::hash::BuildHasherDefault;
 
 #[derive(Debug)]
@@ -19,22 +19,61 @@ struct Pending {
     action: Option<Action>,
 }
 
-/// Visits every reachable state, and returns how many there are.
+/// The states that the search has reached.
+///
+/// A state *covers* another that differs only in having fewer messages in flight. A message need never
+/// arrive, so everything that can follow a covered state can also follow the one that covers it.
+#[derive(Default)]
+struct Reached {
+    /// For each `State::fingerprint`, the messages of the states that no other state covers.
+    uncovered: HashMap<u64, Vec<InFlight>, BuildHasherDefault<WordHasher>>,
+}
+
+impl Reached {
+    /// Adds `state`, unless it has been reached or is covered. Returns whether it was added.
+    fn insert(&mut self, state: &State) -> bool {
+        let in_flight = state.in_flight();
+        let others = self.uncovered.entry(state.fingerprint()).or_default();
+        if others.iter().any(|other| other.includes(&in_flight)) {
+            return false;
+        }
+
+        others.retain(|other| !in_flight.includes(other));
+        // Most lists stay short, and there are millions of them.
+        others.reserve_exact(1);
+        others.push(in_flight);
+        true
+    }
+
+    /// Returns true if `state`, which was added earlier, has been covered since.
+    fn covers(&self, state: &State) -> bool {
+        !self.uncovered[&state.fingerprint()].contains(&state.in_flight())
+    }
+
+    fn count(&self) -> u64 {
+        self.uncovered.values().map(|states| states.len() as u64).sum()
+    }
+}
+
+/// Visits every reachable state, or one that covers it. Returns the number of states that no other
+/// covers.
 pub fn exhaust(model: &mut Model) -> Result<u64, Violation> {
-    let mut visited = HashSet::<u64, BuildHasherDefault<WordHasher>>::default();
+    let mut reached = Reached::default();
     let mut stack = vec![Pending { state: model.initial, depth: 0, action: None }];
     let (mut history, mut actions, mut successors) = (Vec::new(), Vec::new(), Vec::new());
-    visited.insert(model.initial.fingerprint());
+    reached.insert(&model.initial);
     while let Some(Pending { state, depth, action }) = stack.pop() {
+        if reached.covers(&state) {
+            continue;
+        }
+
         history.truncate(depth);
         history.extend(action);
         model.actions(&state, &mut actions);
         for action in actions.drain(..) {
             match model.next(&state, action) {
                 Ok(None) => {}
-                // This action only adds messages, and a message need never arrive. So everything
-                // that can follow `state` can also follow `next`, and it is enough to explore the
-                // other actions from `next`.
+                // `next` covers `state`, so it is enough to explore the other actions from there.
                 Ok(Some(next)) if next.only_adds_messages_to(&state) => {
                     successors.clear();
                     successors.push((next, action));
@@ -48,12 +87,12 @@ pub fn exhaust(model: &mut Model) -> Result<u64, Violation> {
             }
         }
         for (state, action) in successors.drain(..) {
-            if visited.insert(state.fingerprint()) {
+            if reached.insert(&state) {
                 stack.push(Pending { state, depth: history.len(), action: Some(action) });
             }
         }
     }
-    Ok(visited.len() as u64)
+    Ok(reached.count())
 }
 
 /// Removes actions from a failing history for as long as it still fails.
