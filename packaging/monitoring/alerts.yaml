@@ -195,7 +195,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.instance }} is clearly slower than another: {{ $labels.cause }}"
-          description: "The cluster works around it, but could not hide a second fault. Run 'quorate ctl diagnose'."
+          description: "Clients are spared only while the healthy members have a quorum. Run 'quorate ctl diagnose'."
       - alert: QuorateSlowNetwork
         expr: |
           histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(etcd|quorate).*"}[5m])) > 0.15

@@ -68,7 +68,7 @@ tests:
           - exp_labels: { job: quorate, instance: a, cause: cpu, severity: warning }
             exp_annotations:
               summary: "Member a is clearly slower than another: cpu"
-              description: "The cluster works around it, but could not hide a second fault. Run 'quorate ctl diagnose'."
+              description: "Clients are spared only while the healthy members have a quorum. Run 'quorate ctl diagnose'."
       - eval_time: 15m
         alertname: QuorateStorageDamaged
         exp_alerts:

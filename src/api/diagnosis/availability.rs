@@ -147,7 +147,9 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         };
         let remedy = match owner {
             Some(id) if cluster.running.contains(&id) => {
-                format!("its peers are connected to it, so {CHECK_CLIENT_URL}")
+                format!(
+                    "its peers are connected to it. Unless its process is frozen, {CHECK_CLIENT_URL}"
+                )
             }
             Some(id) if is_cut_off(id) => remedy(id).to_string(),
             _ => format!("check that the member is running, and {CHECK_CLIENT_URL}"),

@@ -254,7 +254,7 @@ fn impairments(member: &Member<'_>, found: &mut Diagnosis) {
         found.add(
             "impaired",
             format!("{} is clearly slower than another member: {cause}", member.label),
-            format!("{remedy}. The cluster works around it, but could not hide a second fault"),
+            format!("{remedy}. Clients are spared only while the healthy members have a quorum"),
         );
     }
 }

@@ -44,6 +44,9 @@ pub struct Health {
     wal: Window,
     peers: BTreeMap<NodeId, Peer>,
     impairment: Option<Impairment>,
+    /// The recent causes of the impairment, and when each was last confirmed. The operator is told the most
+    /// harmful, because the latest alternates if one disk holds both the WAL and the store.
+    causes: BTreeMap<Resource, u64>,
     takeover: Option<Takeover>,
     /// The disk that has last blocked this member, and when.
     blocked: Option<(Resource, u64)>,
@@ -56,7 +59,6 @@ pub struct Health {
 struct Impairment {
     cause: Resource,
     began_ms: u64,
-    confirmed_ms: u64,
 }
 
 /// The latest transfer to this member from a slower one.
@@ -214,7 +216,7 @@ impl Health {
             are_writes_stuck: self
                 .waiting
                 .is_some_and(|(_, at_ms)| facts.now_ms >= at_ms + stuck_ms),
-            impairment: self.impairment(),
+            impairment: self.causes.keys().next().copied(),
             blocking_disk: self.blocked.map(|(disk, _)| disk),
             ..Verdicts::default()
         };
@@ -296,15 +298,16 @@ impl Health {
 
     fn review_impairment(&mut self, facts: &Facts) {
         let now_ms = facts.now_ms;
-        match self.peers.values().filter_map(|peer| peer.lasting_lead(facts)).min() {
-            Some(cause) => {
-                let began_ms = self.impairment.map_or(now_ms, |it| it.began_ms);
-                self.impairment = Some(Impairment { cause, began_ms, confirmed_ms: now_ms });
-            }
-            None => {
-                let recovery_ms = RECOVERY_ELECTIONS * facts.election_ms();
-                self.impairment.take_if(|it| now_ms >= it.confirmed_ms + recovery_ms);
-            }
+        if let Some(cause) = self.peers.values().filter_map(|peer| peer.lasting_lead(facts)).min() {
+            let began_ms = self.impairment.map_or(now_ms, |it| it.began_ms);
+            self.impairment = Some(Impairment { cause, began_ms });
+            self.causes.insert(cause, now_ms);
+        }
+
+        let recovery_ms = RECOVERY_ELECTIONS * facts.election_ms();
+        self.causes.retain(|_, confirmed_ms| now_ms < *confirmed_ms + recovery_ms);
+        if self.causes.is_empty() {
+            self.impairment = None;
         }
     }
 }

@@ -77,6 +77,22 @@ fn a_slow_member_is_impaired_only_beside_a_fast_one_and_recovers() {
 }
 
 #[test]
+fn the_reported_cause_stays_while_two_alternate() {
+    let (mut member, peers) = (Member::new(), [healthy(TWO), healthy(THREE)]);
+    member.run(5_000, (Resource::Store, 300), &peers);
+
+    for _ in 0..3 {
+        member.run(3_000, (Resource::Wal, 300), &peers);
+        assert_eq!(member.health.impairment(), Some(Resource::Wal));
+        assert_eq!(member.facts.verdicts.impairment, Some(Resource::Store));
+        member.run(2_000, (Resource::Store, 300), &peers);
+    }
+
+    member.run(8_000, (Resource::Wal, 300), &peers);
+    assert_eq!(member.facts.verdicts.impairment, Some(Resource::Wal));
+}
+
+#[test]
 fn writes_that_the_leader_holds_back_count_as_stuck() {
     let mut member = Member::new();
     member.facts.host.step(GroupId::ROOT, heartbeat_from(TWO));
