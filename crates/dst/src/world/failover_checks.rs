@@ -5,6 +5,7 @@ use super::live_member::Live;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::monitors::transfers::Iteration;
 use crate::faults::Fault;
+use crate::kit::progress::Work;
 use crate::kit::raft::Checked;
 use crate::plan::MS;
 use crate::rule;
@@ -306,16 +307,19 @@ impl<A: Application> World<A> {
 
     pub(super) fn check_priorities(&mut self) -> Checked {
         // Wait for a postponed transfer only if it is due soon. `transfer-too-late` checks the others.
-        let is_settled = |world: &World<A>| {
-            let is_excused = |group| {
-                world.postponement_ms(group) > POSTPONED_ELECTIONS * world.plan.election_us() / MS
-            };
-            world.groups().into_iter().all(|group| !world.is_outranked(group) || is_excused(group))
+        let is_due = |world: &World<A>, group| {
+            let soon_ms = POSTPONED_ELECTIONS * world.plan.election_us() / MS;
+            world.is_outranked(group) && world.postponement_ms(group) <= soon_ms
         };
-        self.wait_for(
-            rule!("leader-outranked"),
-            "the voters of the highest priority to lead",
-            is_settled,
-        )
+
+        // A member begins a limited number of transfers in each tick, so a new minimum is progress.
+        let mut fewest = usize::MAX;
+        let waited = self.wait(None, &mut |world, progress| {
+            let due = world.groups().into_iter().filter(|group| is_due(world, *group)).count();
+            fewest = fewest.min(due);
+            progress.remaining(Work("outranked leaders", None, None), fewest as u64);
+            Ok(due == 0)
+        })?;
+        waited.or_fail(rule!("leader-outranked"), "the voters of the highest priority to lead")
     }
 }

@@ -131,6 +131,16 @@ impl Safety {
         self.committed.insert(group, CommittedLog::bootstrapped());
     }
 
+    /// Forgets the terms beyond those on the disk of `survivor`, whose new cluster may use them again.
+    pub(crate) fn forget_terms_unknown_to(&mut self, survivor: NodeId) {
+        for (&group, log) in self.durable.get(&survivor).into_iter().flatten() {
+            self.leaders.retain(|(other, term), _| *other != group || *term <= log.hard.term);
+            if let Some(entries) = self.entries.get_mut(&group) {
+                entries.retain(|(_, term), _| *term <= log.hard.term);
+            }
+        }
+    }
+
     /// Records that a group was destroyed.
     pub fn on_destroyed(&mut self, group: GroupId) {
         self.destroyed.insert(group);

@@ -44,11 +44,14 @@ impl<A: Application> World<A> {
             // Choose a survivor whose Raft logs all end exactly at the commit index. If a log ends
             // earlier, the member has the missing data only in a Raft snapshot, which is not
             // durable until the next checkpoint. If a log ends later, as after a recent election,
-            // the survivor would apply entries that the checkers never saw.
+            // the survivor would apply entries that the checkers never saw. The power fails, so the
+            // logs must also be synced.
             let has_all = |live: &Live<A::Machine>| {
                 let holds = |group| {
                     let last = live.raft_state(group).map(|raft_state| raft_state.last);
+                    let synced = self.checkers.safety.synced_log(slot.node, group);
                     last == Some(self.checkers.safety.committed_index(group))
+                        && synced.is_none_or(|log| Some(log.last()) >= last)
                 };
                 self.groups().into_iter().all(holds)
             };
@@ -83,7 +86,8 @@ impl<A: Application> World<A> {
             let at = self.checkers.safety.committed_index(group);
             self.checkers.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
-        // The lost members may have committed entries that the new cluster does not have.
+        // The lost members may have begun terms, and committed entries, that the new cluster does not have.
+        self.checkers.safety.forget_terms_unknown_to(self.slots[survivor].node);
         self.checkers.early = EarlyCheckers::default();
         A::at(self, Stage::NewCluster)?;
         self.boot(survivor)?;
