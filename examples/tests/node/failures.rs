@@ -128,6 +128,51 @@ fn members_that_have_lost_different_stores_start_and_fetch_them() {
 }
 
 #[test]
+fn a_store_that_vanishes_from_a_running_member_is_discarded_or_deleted() {
+    let it = start(&["a", "b", "steady"]);
+    for (group, group_id) in [("a", 2), ("b", 3)] {
+        it.number(0, &format!("add {group} 1"));
+        fs::remove_dir_all(it.store_of(0, group_id)).unwrap();
+        it.number(1, &format!("add {group} 1"));
+        it.await_failure(0, group, "No such file");
+    }
+
+    assert_eq!([it.ask(0, "discard a"), it.ask(0, "delete b")], ["ok"; 2]);
+    it.check_serves(0, "steady");
+    it.check_serves(0, "steady");
+    assert_eq!(it.number(0, "get a"), 2);
+}
+
+#[test]
+fn an_interrupted_import_is_neither_read_nor_saved() {
+    let mut it = start(&["a", "steady"]);
+    let (file, backup) = (it.dir.0.join("a"), it.dir.0.join("backup"));
+    let export = format!("export a {}", file.display());
+    let import = format!("import a {} a", file.display());
+    it.number(0, "add a 7");
+    assert_eq!([it.ask(0, &export), it.ask(0, "delete a")], ["ok"; 2]);
+
+    it.set(&[0], "finish");
+    it.begin(0, &import).unwrap();
+    it.await_log(&[0], "at finish");
+    it.kill(0);
+    it.clear(&[0], "finish");
+    it.spawn(0);
+    it.check_serves(0, "steady");
+
+    for line in ["get a", "stale-of a", "add a 1", &export] {
+        let reply = it.ask(0, line);
+        assert!(reply.contains("still being loaded"), "{line}: {reply}");
+    }
+    assert_eq!(it.ask(0, &format!("backup {}", backup.display())), "ok");
+    let refused = it.ask(0, &format!("import copy {} a", backup.display()));
+    assert!(refused.contains(r#"include ["steady"]"#), "{refused}");
+
+    assert_eq!(it.ask(0, &import), "ok");
+    assert_eq!(it.number(0, "get a"), 7);
+}
+
+#[test]
 fn a_call_that_hangs_stops_one_replica_until_it_returns() {
     let mut it = start(&["a", "b", "c", "steady"]);
     let hangs = [("a", "apply-a"), ("b", "sync-b"), ("c", "snapshot-c")];

@@ -1,18 +1,18 @@
 //! A process that keeps a `MemoryView`, while its group is evicted and then written through another.
 
+use crate::line_server::answer_lines;
 use crate::own_stores::{WAIT, start_processes};
 use crate::queue::v1::{Command, Queue};
 use crate::tally::ARGUMENTS;
-use quorate_engine::{Config, InMemory, Node, RequestError};
+use quorate_engine::{Config, InMemory, Node, StoreError};
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 #[tokio::main(flavor = "current_thread")]
-async fn serve(arguments: &[&str]) -> std::io::Result<()> {
+async fn serve(arguments: &[&str]) -> Result<(), StoreError> {
     let mut config = Config::new("kept", arguments[0], arguments[2], arguments[3..].to_vec());
     config.evict_after = Duration::from_millis(500);
     let (node, mut kept) = (Node::<InMemory<Queue>>::start(config).await.unwrap(), None);
-    let mut answer = async |line: &str| -> Result<String, RequestError> {
+    let answer = async |line: &str| -> Result<String, StoreError> {
         match line {
             "create" => node.create_group("jobs").await?,
             "push" => _ = node.group("jobs").await?.propose(Command::Push("job".into())).await?,
@@ -22,13 +22,7 @@ async fn serve(arguments: &[&str]) -> std::io::Result<()> {
         }
         Ok(kept.as_ref().map_or("ok".into(), |view| view.read(|queue| queue.pushed.to_string())))
     };
-    let listener = tokio::net::TcpListener::bind(arguments[1]).await?;
-    loop {
-        let (reader, mut writer) = listener.accept().await?.0.into_split();
-        let line = BufReader::new(reader).lines().next_line().await?.unwrap_or_default();
-        let reply = answer(&line).await.unwrap_or_else(|error| error.to_string());
-        writer.write_all((reply + "\n").as_bytes()).await?;
-    }
+    answer_lines(arguments[1], answer).await
 }
 
 #[test]

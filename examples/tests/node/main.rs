@@ -12,6 +12,7 @@ mod guide;
 mod harness;
 mod kept_views;
 mod ledger;
+mod line_server;
 mod machine;
 mod membership;
 mod operations;

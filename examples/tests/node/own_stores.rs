@@ -61,6 +61,12 @@ impl Service {
         members.iter().for_each(|member| self.spawn(*member));
     }
 
+    /// Ends the member with a shutdown, which writes a checkpoint.
+    pub fn stop(&mut self, member: usize) {
+        self.begin(member, "stop").unwrap();
+        WAIT.until("the member exits", || self.has_exited(member));
+    }
+
     pub fn log(&self, member: usize) -> String {
         fs::read_to_string(self.file(member, "log")).unwrap()
     }
@@ -147,11 +153,17 @@ fn a_minority_that_starts_first_with_wrong_clocks_moves_no_time() {
     WAIT.until("five members vote", || it.ask(0, "voters") == "5 5");
     let session = it.number(0, "open default");
 
+    // After a kill, they would take no proposal until they had caught up.
+    wrong.into_iter().for_each(|member| it.stop(member));
     ALL.into_iter().for_each(|member| it.kill(member));
     it.set(&wrong, "+365d");
     it.restart(&wrong);
-    assert_eq!(it.ask(wrong[0], "begin-default"), "ok");
-    std::thread::sleep(std::time::Duration::from_secs(1));
+
+    // The later proposals come after the two have exchanged their clocks.
+    for _ in 0..10 {
+        assert_eq!(it.ask(wrong[0], "begin-default"), "ok");
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
     it.restart(&ALL);
 
     assert_eq!(wrong.map(|member| it.days_off(member, "default")), [0; 2]);

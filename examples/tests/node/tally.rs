@@ -174,6 +174,7 @@ impl<const VERSION: u32> Restorer for Tally<VERSION> {
 
     fn finish(mut self: Box<Self>, index: LogIndex) -> Result<(), StoreError> {
         assert_eq!(self.version, self.state.migrations + 1);
+        self.switches.hang("finish");
         self.switches.check("finish-fails")?;
         self.commit(index)
     }
@@ -229,6 +230,7 @@ async fn answer<const V: u32>(
         }
         "get" => group().await?.read().await?.sum.to_string(),
         "stale" => node.stale_read().await?.sum.to_string(),
+        "stale-of" => group().await?.stale_read().await?.sum.to_string(),
         "last" => group().await?.read().await?.last_command.to_string(),
         "time" => group().await?.read_indexed().await?.time_ms().to_string(),
         "open" => group().await?.open_session(Duration::from_secs(3_600)).await?.to_string(),
@@ -263,6 +265,10 @@ async fn answer<const V: u32>(
         "metric" => {
             let (page, name) = (node.metrics().await?, format!("quorate_engine_{} ", words[1]));
             page.lines().find_map(|line| line.strip_prefix(&name)).unwrap_or("NaN").to_owned()
+        }
+        "stop" => {
+            node.shutdown().await?;
+            std::process::exit(0)
         }
         "median" => median_write(node, number(1)?).await?.as_micros().to_string(),
         _ => return Err("unknown request".into()),
@@ -356,6 +362,8 @@ pub fn run_if_member() {
         true => runtime.block_on(serve::<2>(config, address)),
         false => runtime.block_on(serve::<1>(config, address)),
     };
-    eprintln!("{}", ended.unwrap_err());
-    std::process::exit(1);
+    if let Err(error) = &ended {
+        eprintln!("{error}");
+    }
+    std::process::exit(ended.is_err().into());
 }

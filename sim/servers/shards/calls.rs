@@ -25,6 +25,8 @@ pub enum Order {
     SetReplicas(u64),
     /// Exports `EVERYWHERE`, and imports it under a new name.
     Copy,
+    /// Reads the latest copy, whether or not its import has ended.
+    ReadCopy,
 }
 
 /// What all clients know together.
@@ -39,6 +41,8 @@ pub struct Known {
     /// Whether any read has been refused with `Diverged`.
     pub is_miscount_found: bool,
     pub imports: u64,
+    /// The name of the latest copy, and the numbers that it must have.
+    copy: Option<(String, BTreeMap<u64, u64>)>,
     pub discards: u64,
     numbers: u64,
 }
@@ -61,6 +65,7 @@ impl Caller {
             Order::Discard(name) => self.discard(name).await,
             Order::SetReplicas(count) => self.node.set_replicas(PLACED, count).await,
             Order::Copy => return self.copy().await,
+            Order::ReadCopy => return self.read_copy().await,
         };
         self.note(order, &result);
 
@@ -167,6 +172,7 @@ impl Caller {
     async fn copy(&self) -> Checked {
         let acknowledged = self.acknowledged(EVERYWHERE);
         let name = format!("copy-{}", self.new_number());
+        lock(&self.known).copy = Some((name.clone(), acknowledged.clone()));
         let copied = self.export_and_import(&name).await;
         self.note(Order::Copy, &copied);
 
@@ -176,6 +182,14 @@ impl Caller {
             _ = self.node.delete_group(&name).await;
         }
         Ok(())
+    }
+
+    /// Even a stale read of a copy has all of it, or fails.
+    async fn read_copy(&self) -> Checked {
+        let Some((name, acknowledged)) = lock(&self.known).copy.clone() else { return Ok(()) };
+        let Ok(group) = self.node.group(&name).await else { return Ok(()) };
+        let Ok(view) = group.stale_read().await else { return Ok(()) };
+        check_complete(&name, &lock(&view), &acknowledged)
     }
 
     async fn export_and_import(&self, name: &str) -> Result<Vec<u64>, String> {

@@ -34,7 +34,7 @@ pub struct Bugs {
     /// Whether a right replica that the operator discarded has been replaced with the miscounted state.
     pub is_miscount_accepted: bool,
     /// Whether the leader is sure to hear from a right replica, so that it must not send that state.
-    pub is_calm: bool,
+    pub is_fault_free: bool,
 }
 
 /// The value in a member's `Config::context`.
@@ -64,7 +64,7 @@ impl Shard {
         let is_wrong = lock(&self.ledger.view()).iter().any(|number| number & WRONG != 0);
         let is_copy = is_wrong && bugs.miscounted.is_some_and(|(first, _)| first != host);
 
-        if is_copy && !bugs.is_calm && bugs.discarding.contains(&(host, self.group.clone())) {
+        if is_copy && !bugs.is_fault_free && bugs.discarding.contains(&(host, self.group.clone())) {
             bugs.is_miscount_accepted = true;
         }
     }

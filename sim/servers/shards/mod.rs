@@ -4,7 +4,7 @@
 //! No member may stop, no wrong or incomplete state may be copied, and a right replica must survive.
 
 mod calls;
-mod calm;
+mod fault_free;
 mod machine;
 
 use super::application::process::{self, Orders};
@@ -108,8 +108,10 @@ impl Shards {
             let order = if client.draw(3) == 0 { Order::Read(name) } else { Order::Write(name) };
             self.orders.give(client.any_host(), order);
 
-            if client.draw(12) == 0 {
-                self.operate(&client, client.any_host(), miscounts);
+            match client.draw(12) {
+                0 => self.operate(&client, client.any_host(), miscounts),
+                1..=3 => self.orders.give(client.any_host(), Order::ReadCopy),
+                _ => {}
             }
         }
     }

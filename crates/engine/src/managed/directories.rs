@@ -159,8 +159,12 @@ impl Directories {
     fn set_aside(&self, listing: &mut Listing, name: Name) -> Result<PathBuf, StorageError> {
         listing.serial += 1;
         let old = self.path(name, &format!(".{}.old", listing.serial));
-        self.disk.rename(&self.path(name, ""), &old)?;
-        self.disk.sync_dir(&self.root)?;
+
+        // The replica may have failed because its directory was deleted.
+        if self.disk.exists(&self.path(name, ""))? {
+            self.disk.rename(&self.path(name, ""), &old)?;
+            self.disk.sync_dir(&self.root)?;
+        }
 
         listing.complete.remove(&name);
         listing.leftovers.push(old.clone());

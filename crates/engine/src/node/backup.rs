@@ -9,7 +9,7 @@ use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::effects::jobs::ApplyWorkerJob;
 use crate::io::{Disk, Entropy, OsDisk, TaskKind, biased_select, tokio_backend::OsEntropy};
-use crate::managed::backup::{BackupError, BackupWriter, Backups, Pinned, restore};
+use crate::managed::backup::{BackupError, BackupWriter, Backups, Pinned, restore, saved_groups};
 use crate::managed::{GroupStatus, MachineType, RECOVERY_GAP, RequestError};
 use crate::types::callback::Callback;
 use crate::types::{ClusterId, GroupId, Incarnation, LogIndex, NodeId};
@@ -225,19 +225,26 @@ impl<M: StateMachine> Group<M> {
         root: &ClusterState,
         selection: &Selection,
     ) -> Result<(Vec<Group<M>>, Vec<String>), BackupError> {
+        let check_served = |id: Option<GroupId>, name: &str| {
+            let served = match id {
+                Some(id) => root.catalogue.phase(id).check_served(),
+                None => Err(Error::GroupNotFound.into()),
+            };
+            served.map_err(|error| BackupError::Request { group: name.to_string(), error })
+        };
+
         if let Selection::Replica(id) = selection {
-            return Ok((vec![self.sibling(*id, &root.catalogue.name_of(*id))], Vec::new()));
+            let name = root.catalogue.name_of(*id);
+            check_served(Some(*id), &name)?;
+            return Ok((vec![self.sibling(*id, &name)], Vec::new()));
         }
-        if let Selection::Named(names) = selection
-            && let Some(name) = names.iter().find(|name| root.catalogue.find(name).is_none())
-        {
-            let error = Error::GroupNotFound.into();
-            return Err(BackupError::Request { group: name.clone(), error });
+        if let Selection::Named(names) = selection {
+            names.iter().try_for_each(|name| check_served(root.catalogue.find(name), name))?;
         }
 
         let mut selected = Vec::new();
         let mut missing = Vec::new();
-        for (id, entry) in &root.catalogue.groups {
+        for (id, entry) in saved_groups(root) {
             let name = &entry.keyspace.name;
             let is_selected = match selection {
                 Selection::Named(names) => names.contains(name),

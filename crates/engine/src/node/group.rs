@@ -267,7 +267,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Waits until this member has applied every command that was acknowledged before the call.
     pub(super) async fn barrier(&self) -> Result<(), RequestError> {
-        self.check_hosted()?;
+        self.check_served()?;
         let shared = &self.member.shared;
         // A sole replica has applied every command that it acknowledged, so it can skip the
         // read-index request. The root group never skips it, because callers also read that group's
@@ -289,7 +289,7 @@ impl<M: StateMachine> Group<M> {
     /// Waits until this replica has caught up, so that it cannot return an older state than this
     /// member has already served, even before a restart. Gives up after a few seconds.
     pub(super) async fn wait_current(&self) -> Result<(), RequestError> {
-        self.check_hosted()?;
+        self.check_served()?;
         let shared = &self.member.shared;
         let id = self.id;
         if shared.is_current(id) {
@@ -362,6 +362,15 @@ impl<M: StateMachine> Group<M> {
             Some(_) => Err(self.not_hosted(&state)),
             None => Err(Error::GroupNotFound.into()),
         }
+    }
+
+    /// Like `check_hosted`, but also fails during an import. The core checks that for its own requests.
+    fn check_served(&self) -> Result<(), RequestError> {
+        self.check_hosted()?;
+        if self.id == GroupId::ROOT {
+            return Ok(());
+        }
+        lock(&self.member.shared.root).catalogue.phase(self.id).check_served()
     }
 
     fn not_hosted(&self, state: &ClusterState) -> RequestError {

@@ -94,7 +94,7 @@ impl<M: StateMachine> Core<M> {
                 out.on_apply_worker(ApplyRepairJob::Replay(group, entries))
             }
             RepairAction::Released(group) => {
-                repair.failures.forget(group, out);
+                repair.failures.on_released(group, fetches.contains(group), out);
                 if let Some(subject) = subject(groups, fetches, group) {
                     repair.store.on_released(facts, subject, out);
                 }

@@ -267,6 +267,7 @@ impl Repair {
     ) {
         self.resyncs.on_fetch_ended(facts, group, is_installed);
         self.ranges.on_fetch_ended(facts, group);
+        self.failures.on_fetch_ended(group, out);
         if is_installed {
             self.store.on_trees_replaced(group, out);
         }

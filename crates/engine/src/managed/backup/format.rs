@@ -161,7 +161,7 @@ impl Frames {
         file.read_at(&mut head, 0)?;
         let invalid = |reason| BackupError::Invalid { path: path.into(), reason };
         let Some([format]) = head.strip_prefix(MAGIC) else {
-            return Err(invalid("it was not written by `Node::backup`".into()));
+            return Err(invalid("it was not written by `Node::backup` or `Group::export`".into()));
         };
         let Some(&(_, version)) = FORMATS.iter().find(|(known, _)| known == format) else {
             return Err(invalid(format!("this release cannot read format {format}")));

@@ -9,6 +9,7 @@ mod save;
 mod saved_group;
 
 pub use restore::{Backups, restore};
+pub(crate) use save::saved_groups;
 pub use save::{BackupWriter, Pinned};
 pub use saved_group::SavedGroup;
 

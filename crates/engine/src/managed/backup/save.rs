@@ -5,12 +5,13 @@ use crate::apply::Applier;
 use crate::apply::known_trees::SERVICES_TREE;
 use crate::apply::pins::PinnedState;
 use crate::apply::snapshots::{Pin, read_chunk};
+use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::io::Disk;
 use crate::managed::header::Header;
 use crate::managed::{MachineType, Managed};
 use crate::types::version::ClusterVersion;
-use crate::types::{ClusterId, GroupId, StorageError, limits};
+use crate::types::{ClusterId, GroupId, Phase, StorageError, limits};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,6 +36,13 @@ fn state_version(pin: &Pin, machine_type: &MachineType) -> Result<u32, StorageEr
     let services = pin.trees.iter().find(|(kind, _)| is_services(*kind));
     let header = services.map(|(_, view)| Header::of_view(view)).transpose()?.flatten();
     Ok(header.unwrap_or_default().state_version())
+}
+
+/// Returns the named groups that a whole backup has. A group does not count until its import has ended.
+pub(crate) fn saved_groups(
+    root: &ClusterState,
+) -> impl Iterator<Item = (&GroupId, &Arc<CatalogueEntry>)> {
+    root.catalogue.groups.iter().filter(|(id, _)| root.catalogue.phase(**id) != Phase::Loading)
 }
 
 /// A backup that is being written. It appears under its name only when it is complete.
@@ -67,7 +75,7 @@ impl BackupWriter {
         let mut writer =
             BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
 
-        let groups = root.catalogue.groups.iter().map(|(group, listed)| {
+        let groups = saved_groups(root).map(|(group, listed)| {
             let replicas = listed.placement.as_ref().map_or(0, |placement| placement.copies);
             (*group, listed.keyspace.name.clone(), replicas)
         });
