@@ -40,7 +40,7 @@ impl Client {
         let mut client = Client::new(plan, id);
         let group = GroupId(1 + client.rng.below(plan.groups));
 
-        // A timed run can judge only the keepalives that come in time.
+        // A timed run can check only the keepalives that come in time.
         let late_of_three = if plan.is_timed { client.rng.below(2) } else { 2 };
         let is_punctual = plan.is_timed;
         client.keeper = Some(Keeper { group, late_of_three, is_punctual, leases: Vec::new() });

@@ -172,7 +172,7 @@ impl Application for Etcd {
 
     const DESCRIBER: Describer = describe::DESCRIBER;
     const HAS_SMALL_WRITES: bool = true;
-    const IS_MASKING_JUDGED: bool = true;
+    const IS_MASKING_CHECKED: bool = true;
 
     fn pause_us(world: &mut World, c: usize, now_us: u64) -> u64 {
         world.clients[c].pause_us(&world.app.plan, now_us)
@@ -257,7 +257,7 @@ impl Application for Etcd {
     ) -> CallKind {
         let by = world.clients[c].credential(&world.app.plan, group, call);
         assert_eq!(world.app.history.begin(world.now_us, group, call.clone()), id);
-        if world.is_judging_time() {
+        if world.is_checking_time() {
             timed::on_call(world, id, group, call);
         }
         // A call that may be rejected for lack of permission says nothing about availability.
@@ -318,7 +318,7 @@ impl Application for Etcd {
         if matches!(answer, Answer::Failed { error: ApiError::NoSpace | ApiError::Corrupt, .. }) {
             world.service.wrote.insert(open.group);
         }
-        if world.is_judging_time() {
+        if world.is_checking_time() {
             timed::on_reply(world, id, open, &answer)?;
         }
         let (client, etcd) = (&mut world.clients[c], &mut world.app);

@@ -54,7 +54,8 @@ pub fn on_call(world: &mut World, id: CallId, group: GroupId, call: &Call) {
 pub fn on_reply(world: &mut World, id: CallId, open: &Open<Call>, answer: &Answer) -> Checked {
     // The member may have repeated the renewal just before it got the answer.
     let now_us = world.now_us;
-    let repeated_us = now_us + world.judge().longest_us(now_us, Demand::Renewal, open.member);
+    let repeated_us =
+        now_us + world.time_checker().longest_us(now_us, Demand::Renewal, open.member);
     let renewals = &mut world.app.renewals;
     renewals.expect(open.group, &open.call, repeated_us);
 
@@ -79,7 +80,7 @@ pub fn on_reply(world: &mut World, id: CallId, open: &Open<Call>, answer: &Answe
         end: RequestEnd::Served,
         stages: Vec::new(),
     };
-    world.judge().check_late_renewal(&renewal, due_us)
+    world.time_checker().check_late_renewal(&renewal, due_us)
 }
 
 pub fn demands(world: &World, call: &Call, answer: Option<&Answer>) -> Vec<Demand> {
@@ -155,7 +156,7 @@ pub fn check_abandoned_leases(world: &mut World) -> Checked {
                 end: RequestEnd::Unanswered,
                 stages: Vec::new(),
             };
-            world.judge().check_expiry(&expiry, ttl_us + election_us)?;
+            world.time_checker().check_expiry(&expiry, ttl_us + election_us)?;
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Device, Judge, LastingFault};
+use quorate_dst::timed::{Device, LastingFault, TimeChecker};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -81,24 +81,24 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     let delays = delays.map(|problem| Finding { kind: DELAY, problem, remedy: String::new() });
     let delays = Vec::from_iter(delays);
 
-    let judge = lock(&run.judge);
+    let checker = lock(&run.checker);
     let groups = [GroupId::ROOT, run.keyspace.group];
-    let elections = groups.map(|group| judge.won_elections(group)).into_iter().max().unwrap_or(0);
+    let elections = groups.map(|group| checker.won_elections(group)).into_iter().max().unwrap_or(0);
     let absent_since = |from_us| {
-        let is_away = |host: &usize| !judge.was_present(*host, from_us, run.now_us());
+        let is_away = |host: &usize| !checker.was_present(*host, from_us, run.now_us());
         Vec::from_iter(run.world.hosts().filter(is_away))
     };
 
     // A member remembers the delays that an earlier absence has caused.
-    check_explained(&found, &judge.faults.0, &absent_since(began_us), elections)?;
-    check_explained(&delays, &judge.faults.0, &absent_since(0), elections)?;
+    check_explained(&found, &checker.faults.0, &absent_since(began_us), elections)?;
+    check_explained(&delays, &checker.faults.0, &absent_since(0), elections)?;
     found.extend(delays);
 
     let is_due = |it: &&LastingFault| {
         let plan = &run.world.plan;
-        is_noticeable(it, plan.election_us()) && !is_hidden(&judge, it, plan.members, began_us)
+        is_noticeable(it, plan.election_us()) && !is_hidden(&checker, it, plan.members, began_us)
     };
-    judge.faults.0.iter().filter(is_due).try_for_each(|lasting| check_named(&found, lasting))
+    checker.faults.0.iter().filter(is_due).try_for_each(|lasting| check_named(&found, lasting))
 }
 
 /// Returns whether the members are sure to meet a delay beyond the manual's threshold for the fault.
@@ -119,18 +119,18 @@ fn is_noticeable(lasting: &LastingFault, election_us: u64) -> bool {
 }
 
 /// Returns whether the fault had nothing to delay, or nobody to remember that.
-fn is_hidden(judge: &Judge, lasting: &LastingFault, members: usize, now_us: u64) -> bool {
-    let is_restarted = |host: &usize| !judge.has_run(*host, lasting.from_us, now_us);
+fn is_hidden(checker: &TimeChecker, lasting: &LastingFault, members: usize, now_us: u64) -> bool {
+    let is_restarted = |host: &usize| !checker.has_run(*host, lasting.from_us, now_us);
     let is_stopped = |host: &usize| {
         let stops_work = |other: &LastingFault| match lasting.device() {
             Some(_) => other.delay_us > SECOND,
             None => other.fault == Fault::Starved && other.affects(*host),
         };
-        judge.faults.0.iter().any(|other| other.fault != lasting.fault && stops_work(other))
+        checker.faults.0.iter().any(|other| other.fault != lasting.fault && stops_work(other))
     };
 
     match lasting.fault {
-        Fault::CrashLoop => judge.faults.0.len() > 1 || members == 1,
+        Fault::CrashLoop => checker.faults.0.len() > 1 || members == 1,
         _ => lasting.members.iter().any(|host| is_restarted(host) || is_stopped(host)),
     }
 }

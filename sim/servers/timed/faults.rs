@@ -9,14 +9,14 @@ use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Absence, Disturbance, Judge, LastingFault, Target, millis, script};
+use quorate_dst::timed::{Absence, Disturbance, LastingFault, Target, TimeChecker, millis, script};
 use std::sync::Arc;
 
 /// The election timeouts that a graceful stop may take beyond the request timeout.
 const STOP_ELECTIONS: u64 = 8;
 
 pub(super) fn spawn(run: &Arc<TimedRun>) {
-    let faults = lock(&run.judge).faults.clone();
+    let faults = lock(&run.checker).faults.clone();
     if !run.keyspace.is_placed {
         for disturbance in script(&run.world.plan, &faults) {
             tasks::spawn(disturb(run.clone(), disturbance));
@@ -27,14 +27,14 @@ pub(super) fn spawn(run: &Arc<TimedRun>) {
     }
 }
 
-/// Tells the judge of the members' priorities, and of the WALs that have begun to wait for ever.
-pub(super) fn observe_members(world: &World, judge: &mut Judge) {
+/// Tells the checker of the members' priorities, and of the WALs that have begun to wait for ever.
+pub(super) fn observe_members(world: &World, checker: &mut TimeChecker) {
     for host in world.hosts() {
         let Some(process) = world.member_process(host) else { continue };
-        judge.on_priority(host, world.plan.leader_priority(process.number));
+        checker.on_priority(host, world.plan.leader_priority(process.number));
 
         if let Some(at_us) = process.take_core_hang_us() {
-            judge.on_absence(at_us, host, Absence::Hung);
+            checker.on_absence(at_us, host, Absence::Hung);
         }
     }
 }
@@ -83,18 +83,18 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
     let Some(process) = world.member_process(host) else { return };
     world.recorder.check(run.observe());
     if fault != Fault::CrashLoop {
-        let mut judge = lock(&run.judge);
-        if !judge.was_present(host, at_us, at_us) {
+        let mut checker = lock(&run.checker);
+        if !checker.was_present(host, at_us, at_us) {
             return;
         }
-        judge.on_single_event(at_us);
+        checker.on_single_event(at_us);
     }
     world.recorder.note(|| format!("{host} gets the fault {} for {for_us} us", fault.name()));
     let counted = if fault == Fault::RollingRestart { Fault::Stop } else { fault };
     world.recorder.fired(counted);
     world.recorder.mattered(counted);
 
-    let leave = |how| lock(&run.judge).on_absence(run.now_us(), host, how);
+    let leave = |how| lock(&run.checker).on_absence(run.now_us(), host, how);
     match fault {
         Fault::Transfer => return transfer(&run, host).await,
         Fault::Pause => {
@@ -103,7 +103,7 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
             world.sleep_us(for_us).await;
             process.resume();
             if !process.is_dead() {
-                lock(&run.judge).on_thaw(run.now_us(), host);
+                lock(&run.checker).on_thaw(run.now_us(), host);
             }
             return;
         }
@@ -141,13 +141,13 @@ async fn restart(run: &TimedRun, host: usize) {
         world.recorder.check(check_start(run, host, run.now_us() - began_us));
     }
     if is_running() {
-        lock(&run.judge).on_return(run.now_us(), host);
+        lock(&run.checker).on_return(run.now_us(), host);
     }
 }
 
 fn is_stalled(run: &TimedRun, host: usize) -> bool {
     let stalls = |it: &LastingFault| it.affects(host) && !it.fault.needs_link();
-    lock(&run.judge).faults.0.iter().filter(|it| it.fault != Fault::CrashLoop).any(stalls)
+    lock(&run.checker).faults.0.iter().filter(|it| it.fault != Fault::CrashLoop).any(stalls)
 }
 
 fn check_start(run: &TimedRun, host: usize, took_us: u64) -> Checked {
@@ -177,7 +177,7 @@ fn check_stop(run: &TimedRun, host: usize, took_us: u64) -> Checked {
     Ok(())
 }
 
-/// The judge learns of the transfer from the leader's log output. The request itself may fail.
+/// The checker learns of the transfer from the leader's log output. The request itself may fail.
 async fn transfer(run: &TimedRun, to: usize) {
     let (Some(leader), Some(id)) = (run.world.leader(), run.world.with(to, |it| it.member)) else {
         return;

@@ -46,7 +46,7 @@ async fn pass_once(run: &TimedRun, name: &str) -> Option<()> {
     let First::B(released) = race(waiting.as_mut(), release).await else { return Some(()) };
     released?;
 
-    // A waiter may fail whenever its keyspace has lacked a quorum, so only its time is judged.
+    // A waiter may fail whenever its keyspace has lacked a quorum, so only its time is checked.
     let demands = [&[Demand::Event][..], &LOCK].concat();
     let outcome = async { Ok(waiting.await.is_ok()) };
     run.call(("a released lock", second, &demands), outcome).await.map(drop)

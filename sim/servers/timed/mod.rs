@@ -23,7 +23,7 @@ use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND, pick};
 use quorate::kv::types::GroupId;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Demand, Judge, LastingFaults, Request, RequestEnd, Timing};
+use quorate_dst::timed::{Demand, LastingFaults, Request, RequestEnd, TimeChecker, Timing};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use tonic::{Code, Status};
@@ -41,7 +41,7 @@ struct TimedRun {
     /// The keyspace that the clients use.
     keyspace: Keyspace,
     has_auth: bool,
-    judge: Mutex<Judge>,
+    checker: Mutex<TimeChecker>,
     watches: watches::Watches,
     readiness: readiness::Record,
 }
@@ -98,7 +98,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     while world.recorder.now_us() < world.plan.chaos_us && !world.recorder.is_broken() {
         world.sleep_us(POLL_US).await;
         run.observe()?;
-        lock(&run.judge).check_vacancies(world.recorder.now_us())?;
+        lock(&run.checker).check_vacancies(world.recorder.now_us())?;
         watches::check_overdue(&run)?;
     }
     if world.recorder.is_broken() {
@@ -145,7 +145,7 @@ impl TimedRun {
             client,
             keyspace,
             has_auth,
-            judge: Mutex::new(Judge::new(timing(&world.plan), faults)),
+            checker: Mutex::new(TimeChecker::new(timing(&world.plan), faults)),
             watches: watches::Watches::new(world.plan.members),
             readiness: readiness::Record::default(),
         };
@@ -170,10 +170,10 @@ impl TimedRun {
         }
     }
 
-    /// Tells the judge of the transfers, snapshots, hung members and leaders since the last call.
+    /// Tells the checker of the transfers, snapshots, hung members and leaders since the last call.
     fn observe(&self) -> Checked {
-        let (world, mut judge) = (&self.world, lock(&self.judge));
-        faults::observe_members(world, &mut judge);
+        let (world, mut checker) = (&self.world, lock(&self.checker));
+        faults::observe_members(world, &mut checker);
 
         let group = |is_named| if is_named { self.keyspace.group } else { GroupId::ROOT };
         let host_of = |id: &str| {
@@ -185,7 +185,7 @@ impl TimedRun {
 
         for transfer in world.log_counts.take_transfers() {
             if let Some(to) = host_of(&transfer.to) {
-                judge.on_transfer(transfer.at_us, group(transfer.is_named), to);
+                checker.on_transfer(transfer.at_us, group(transfer.is_named), to);
             }
         }
 
@@ -193,11 +193,11 @@ impl TimedRun {
             match kind {
                 SnapshotStepKind::Offered(to) => {
                     if let Some(to) = host_of(&to) {
-                        judge.on_snapshot_offered(at_us, group(is_named), to);
+                        checker.on_snapshot_offered(at_us, group(is_named), to);
                     }
                 }
                 SnapshotStepKind::Installed(host) => {
-                    judge.on_snapshot_installed(at_us, group(is_named), host)
+                    checker.on_snapshot_installed(at_us, group(is_named), host)
                 }
             }
         }
@@ -207,7 +207,7 @@ impl TimedRun {
                 let node = world.node(host)?.of_group(group)?;
                 (node.status().leader == node.member_id()).then_some((node.raft_term(), host))
             };
-            judge.on_leader(self.now_us(), group, world.hosts().filter_map(leadership).max())?;
+            checker.on_leader(self.now_us(), group, world.hosts().filter_map(leadership).max())?;
         }
         Ok(())
     }
@@ -231,16 +231,16 @@ impl TimedRun {
         }
     }
 
-    fn judge(&self, request: &Request) {
+    fn check(&self, request: &Request) {
         if self.world.is_quiet() {
             return;
         }
 
-        let checked = self.observe().and_then(|()| lock(&self.judge).check_request(request));
+        let checked = self.observe().and_then(|()| lock(&self.checker).check_request(request));
         self.world.recorder.check(checked);
     }
 
-    /// Makes a call to the clients' keyspace, and judges it. Returns the response if there is one.
+    /// Makes a call to the clients' keyspace, and checks it. Returns the response if there is one.
     async fn call<T>(
         &self,
         about: (&str, usize, &[Demand]),
@@ -268,7 +268,7 @@ impl TimedRun {
             .recorder
             .note(|| format!("{host} ends {what} that began at {began_us} us: {:?}", request.end));
         self.readiness.on_request(&request);
-        self.judge(&request);
+        self.check(&request);
         response
     }
 

@@ -88,26 +88,26 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
 
     let says = |words| matches!(&probe.end, RequestEnd::Failed(text) if text.contains(words));
     let is_own_disk = |it: &LastingFault| it.affects(host) && it.device().is_some();
-    let has_bad_disk = lock(&run.judge).faults.0.iter().any(is_own_disk);
+    let has_bad_disk = lock(&run.checker).faults.0.iter().any(is_own_disk);
     if says("writes do not advance") {
         // That is right only if a write may have taken so long.
         let began_us = began_us.saturating_sub(STUCK_ELECTIONS * world.plan.election_us());
         let (demands, end) = (vec![Demand::Write], RequestEnd::Unanswered);
         let write = Request { demands, began_us, end, ..probe };
-        world.recorder.check(lock(&run.judge).check_wait(&write));
+        world.recorder.check(lock(&run.checker).check_wait(&write));
     } else if says("etcdserver: no leader") {
         // That is right only if a read may have taken as long as the member waits for a leader.
         let began_us = probe.ended_us.saturating_sub(world.plan.election_us() / 2);
         let read = Request { began_us, end: RequestEnd::Unanswered, ..probe };
-        world.recorder.check(lock(&run.judge).check_wait(&read));
+        world.recorder.check(lock(&run.checker).check_wait(&read));
     } else if says("request timed out") {
         // The read, and so its timeout, begins only after the wait for a leader.
         let latest_us = began_us + world.plan.election_us() / 2;
-        let timeout_us = lock(&run.judge).timing.request_timeout_us;
+        let timeout_us = lock(&run.checker).timing.request_timeout_us;
         let began_us = probe.ended_us.saturating_sub(timeout_us).clamp(began_us, latest_us);
-        run.judge(&Request { began_us, ..probe });
+        run.check(&Request { began_us, ..probe });
     } else if !(has_bad_disk && says("disk does not keep up")) {
-        run.judge(&probe);
+        run.check(&probe);
     }
 }
 

@@ -116,14 +116,14 @@ impl Client {
 
 /// Returns whether the only trouble since shortly before `began_us` is one hung or isolated member.
 fn is_promised(run: &TimedRun, began_us: u64) -> bool {
-    let (plan, judge) = (&run.world.plan, lock(&run.judge));
-    let [lasting] = &judge.faults.0[..] else { return false };
+    let (plan, checker) = (&run.world.plan, lock(&run.checker));
+    let [lasting] = &checker.faults.0[..] else { return false };
     let noticed_us = began_us.saturating_sub(NOTICE_ELECTIONS * plan.election_us());
 
     matches!(lasting.fault, Fault::HungWal | Fault::HungStore | Fault::CutLink)
         && plan.members >= 3
         && lasting.from_us <= noticed_us
-        && run.world.hosts().all(|host| judge.has_run(host, noticed_us, run.now_us()))
+        && run.world.hosts().all(|host| checker.has_run(host, noticed_us, run.now_us()))
 }
 
 fn check_round(began_us: u64, outcome: Result<(), Status>) -> Checked {

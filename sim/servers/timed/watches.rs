@@ -57,7 +57,7 @@ impl Watcher {
 pub(super) fn check_overdue(run: &TimedRun) -> Checked {
     for (host, watcher) in lock(&run.watches.0).iter().enumerate() {
         if let Some(wait) = watcher.oldest_wait(run, host) {
-            lock(&run.judge).check_request(&Request { end: RequestEnd::Unanswered, ..wait })?;
+            lock(&run.checker).check_request(&Request { end: RequestEnd::Unanswered, ..wait })?;
         }
     }
     Ok(())
@@ -71,7 +71,7 @@ pub(super) async fn watch(run: Arc<TimedRun>, host: usize) {
         // Only its member's absence may end a watch that does not require a leader.
         if let (true, Err(status)) = (was_open, ended) {
             let stream = run.request("a watch", host, &[Demand::Event], run.now_us());
-            run.judge(&Request { end: run.end_of(host, &status), ..stream });
+            run.check(&Request { end: run.end_of(host, &status), ..stream });
         }
         run.world.sleep_us(run.world.plan.tick_us).await;
     }
@@ -114,7 +114,7 @@ async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
             watcher.advance(newest);
             wait
         };
-        wait.inspect(|wait| run.judge(wait));
+        wait.inspect(|wait| run.check(wait));
     }
     Err(Status::unknown("the stream has ended"))
 }

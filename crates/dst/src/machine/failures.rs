@@ -32,9 +32,9 @@ impl World<User<'_>> {
     pub(super) fn on_failure_event(&mut self, m: usize, event: &RepairEvent) -> Checked {
         match event {
             RepairEvent::ReplicaFailed(group, failure) => self.on_failure(m, *group, failure)?,
-            RepairEvent::FailureEnded(group) if self.is_judging_time() => {
+            RepairEvent::FailureEnded(group) if self.is_checking_time() => {
                 let now_us = self.now_us;
-                self.judge().on_failure_ended(now_us, *group, m);
+                self.time_checker().on_failure_ended(now_us, *group, m);
             }
             _ => {}
         }
@@ -50,9 +50,9 @@ impl World<User<'_>> {
         );
         self.report.count("failed replicas", 1);
 
-        if self.is_judging_time() {
+        if self.is_checking_time() {
             let now_us = self.now_us;
-            self.judge().on_replica_failed(now_us, group, m);
+            self.time_checker().on_replica_failed(now_us, group, m);
         }
         Ok(())
     }

@@ -1,9 +1,9 @@
-//! Judges why, how often and how fast each group changes its leader.
+//! Checks why, how often and how fast each group changes its leader.
 
-use super::judge::{Away, Tenure};
+use super::checker::{Away, Tenure};
 use super::paths::{Paths, Standard};
 use super::requests::FORMING_ELECTIONS;
-use super::{Absence, Demand, Judge, NEVER_US, millis};
+use super::{Absence, Demand, NEVER_US, TimeChecker, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -16,7 +16,7 @@ const CAMPAIGN_TICKS_APART: u64 = 2;
 /// long again. An election within this many can thus still be the result of a fault.
 const AFTERMATH_ELECTIONS: u64 = 4;
 
-impl Judge {
+impl TimeChecker {
     /// Records which member leads `group` in the highest term, if any does. Repetitions are ignored.
     pub fn on_leader(
         &mut self,
@@ -184,7 +184,7 @@ impl Judge {
         if is_sound {
             return check("although every member that runs is fit to lead");
         }
-        if self.is_masking_judged {
+        if self.is_masking_checked {
             return check("because a slow member keeps getting the leadership");
         }
         Ok(())
@@ -252,7 +252,7 @@ impl Judge {
             let until_us = from_us + notice_us + election_us + retries_us;
             return check(until_us, "because every member that runs is fit to lead");
         }
-        if can_elect && self.is_masking_judged {
+        if can_elect && self.is_masking_checked {
             let until_us =
                 self.masked_at_us(now_us).max(from_us + AFTERMATH_ELECTIONS * timing.election_us);
             return check(until_us, "but a slow member disturbs the election");

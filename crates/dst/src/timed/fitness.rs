@@ -4,7 +4,7 @@
 //! clearly slower than another member wherever within those bounds the waits fall.
 
 use super::paths::Paths;
-use super::{Judge, LastingFault, NEVER_US};
+use super::{LastingFault, NEVER_US, TimeChecker};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 
@@ -24,7 +24,7 @@ enum Cause {
 
 const DISKS: [Cause; 2] = [Cause::Store, Cause::Wal];
 
-impl Judge {
+impl TimeChecker {
     /// Returns the members that the cluster has no reason to replace as its leader.
     pub(super) fn fit_leaders(&self, paths: &Paths<'_>) -> Vec<usize> {
         let has_successor = |member: usize| {

@@ -2,13 +2,13 @@
 //!
 //! A timed run has a light load and no nemesis. Its faults are known in advance: some last to its end
 //! (`lasting`), and a few crashes, stops and transfers come far apart (`script`). `paths` derives from
-//! them how long each kind of request may take, and `judge` compares that with what the clients get.
+//! them how long each kind of request may take, and `checker` compares that with what the clients get.
 //!
 //! Nothing here knows how members are run, so the tiers `members` and `servers` share it.
 
+mod checker;
 mod elections;
 mod fitness;
-mod judge;
 mod lasting;
 mod paths;
 mod plan;
@@ -16,7 +16,7 @@ mod requests;
 mod script;
 mod self_test;
 
-pub use judge::{Absence, Judge};
+pub use checker::{Absence, TimeChecker};
 pub use lasting::{Device, LastingFault, LastingFaults};
 pub use paths::{Demand, Timing};
 pub use requests::{Request, RequestEnd};

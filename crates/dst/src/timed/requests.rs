@@ -1,10 +1,10 @@
-//! Judges how long a request has taken, and whether it was allowed to fail.
+//! Checks how long a request has taken, and whether it was allowed to fail.
 //!
-//! A change of leader restarts the request's time. `elections` judges how long that change takes.
+//! A change of leader restarts the request's time. `elections` checks how long that change takes.
 
-use super::judge::Tenure;
+use super::checker::Tenure;
 use super::paths::{Paths, Standard};
-use super::{Demand, Judge, NEVER_US, millis};
+use super::{Demand, NEVER_US, TimeChecker, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -67,7 +67,7 @@ impl Request {
     }
 }
 
-impl Judge {
+impl TimeChecker {
     pub fn check_request(&self, request: &Request) -> Checked {
         if self.had_failed(request.group, request.began_us, request.ended_us) {
             return Ok(());
@@ -85,7 +85,7 @@ impl Judge {
         }
 
         self.check_duration(request)?;
-        if self.is_masking_judged {
+        if self.is_masking_checked {
             self.check_best_quorum(request)?;
         }
         Ok(())
@@ -315,7 +315,7 @@ impl Judge {
         leaders.extend(leader.filter(is_early));
         let bound_us = leaders.into_iter().map(of_leader).max().unwrap_or(NEVER_US);
 
-        // A request that meets a transfer or an election is judged once the new leader has settled.
+        // A request that meets a transfer or an election is checked once the new leader has settled.
         let tenures = self.tenures.get(&request.group).into_iter().flatten();
         let changed_us = tenures.map(|it| it.from_us).filter(|it| *it <= until_us).max();
         let settled_us = changed_us.map_or(0, |it| it + self.timing.election_us);

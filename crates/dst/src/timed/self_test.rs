@@ -1,7 +1,8 @@
 //! Self-tests of the invariants of timed runs.
 
 use super::{
-    Absence, Demand, Judge, LastingFault, LastingFaults, NEVER_US, Request, RequestEnd, Timing,
+    Absence, Demand, LastingFault, LastingFaults, NEVER_US, Request, RequestEnd, TimeChecker,
+    Timing,
 };
 use crate::checkers::invariants::control::control;
 use crate::faults::Fault;
@@ -12,8 +13,8 @@ const GROUP: GroupId = GroupId::ROOT;
 /// The time of each test's observation, long after all that has happened before.
 const NOW_US: u64 = 100 * SECOND;
 
-/// Returns the judge of three members, of which member 0 leads and `faulty` has a lasting fault.
-fn judge(faulty: Option<(usize, Fault, u64)>) -> Judge {
+/// Returns the checker of three members, of which member 0 leads and `faulty` has a lasting fault.
+fn checker(faulty: Option<(usize, Fault, u64)>) -> TimeChecker {
     let mut plan = Plan::new(1);
     (plan.members, plan.tick_us, plan.sync_us) = (3, 100 * MS, MS);
     (plan.delay.min_us, plan.delay.mean_us, plan.apply_us) = (500, 100, 20);
@@ -26,9 +27,9 @@ fn judge(faulty: Option<(usize, Fault, u64)>) -> Judge {
         delay_us,
         gap_us: 2 * SECOND,
     });
-    let mut judge = Judge::new(Timing::of(&plan), LastingFaults(Vec::from_iter(lasting)));
-    judge.on_leader(0, GROUP, Some((2, 0))).expect("the first leader is allowed");
-    judge
+    let mut checker = TimeChecker::new(Timing::of(&plan), LastingFaults(Vec::from_iter(lasting)));
+    checker.on_leader(0, GROUP, Some((2, 0))).expect("the first leader is allowed");
+    checker
 }
 
 /// Returns a request at member 1.
@@ -54,66 +55,67 @@ fn check_requests() {
     // A write that waits for the next heartbeat is too slow, even beside a hung follower.
     control("slow-request", |corrupt| {
         let took_us = if corrupt { 50 * MS } else { 5 * MS };
-        let judge = judge(Some((2, Fault::HungWal, NEVER_US)));
-        judge.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
+        let checker = checker(Some((2, Fault::HungWal, NEVER_US)));
+        checker.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
     control("needless-failure", |corrupt| {
-        let mut judge = judge(None);
+        let mut checker = checker(None);
         if !corrupt {
-            judge.on_absence(NOW_US, 1, Absence::Stopping);
+            checker.on_absence(NOW_US, 1, Absence::Stopping);
         }
-        judge.check_request(&request(Demand::Read, MS, RequestEnd::Failed("an error".to_owned())))
+        checker.check_request(&request(Demand::Read, MS, RequestEnd::Failed("an error".to_owned())))
     });
 
     control("request-hangs", |corrupt| {
-        let mut judge = judge(None);
-        judge.on_absence(SECOND, 0, Absence::Closed);
-        judge.on_absence(SECOND, 2, Absence::Closed);
+        let mut checker = checker(None);
+        checker.on_absence(SECOND, 0, Absence::Closed);
+        checker.on_absence(SECOND, 2, Absence::Closed);
         let took_us = if corrupt { 8 * SECOND } else { 7 * SECOND };
-        judge.check_request(&request(Demand::Write, took_us, RequestEnd::Unanswered))
+        checker.check_request(&request(Demand::Write, took_us, RequestEnd::Unanswered))
     });
 
     // The leader's slow disk explains the time, but another member could lead.
     control("unmasked-fault", |corrupt| {
-        let judge = judge(Some((0, Fault::SlowWal, 300 * MS)));
+        let checker = checker(Some((0, Fault::SlowWal, 300 * MS)));
         let took_us = if corrupt { 400 * MS } else { 5 * MS };
-        judge.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
+        checker.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
     control("renewal-ignored", |corrupt| {
         let renewal = Request { member: 0, ..request(Demand::Renewal, MS, RequestEnd::Served) };
-        judge(None).check_late_renewal(&renewal, if corrupt { NOW_US + SECOND } else { NOW_US })
+        checker(None).check_late_renewal(&renewal, if corrupt { NOW_US + SECOND } else { NOW_US })
     });
 
     control("slow-expiry", |corrupt| {
         let took_us = if corrupt { SECOND } else { 500 * MS };
-        judge(None).check_expiry(&request(Demand::Expiry, took_us, RequestEnd::Unanswered), SECOND)
+        checker(None)
+            .check_expiry(&request(Demand::Expiry, took_us, RequestEnd::Unanswered), SECOND)
     });
 }
 
 fn check_elections() {
     // A closed connection starts the election at once, and silence after a timeout.
     control("slow-failover", |corrupt| {
-        let mut judge = judge(None);
-        judge.on_absence(NOW_US, 0, if corrupt { Absence::Closed } else { Absence::Silent });
-        judge.check_vacancies(NOW_US + 100 * MS)
+        let mut checker = checker(None);
+        checker.on_absence(NOW_US, 0, if corrupt { Absence::Closed } else { Absence::Silent });
+        checker.check_vacancies(NOW_US + 100 * MS)
     });
 
     control("needless-election", |corrupt| {
-        let mut judge = judge(None);
+        let mut checker = checker(None);
         if !corrupt {
-            judge.on_transfer(NOW_US, GROUP, 1);
+            checker.on_transfer(NOW_US, GROUP, 1);
         }
-        judge.on_leader(NOW_US + MS, GROUP, Some((3, 1)))
+        checker.on_leader(NOW_US + MS, GROUP, Some((3, 1)))
     });
 
     control("too-many-elections", |corrupt| {
-        let mut judge = judge(Some((0, Fault::CrashLoop, SECOND)));
+        let mut checker = checker(Some((0, Fault::CrashLoop, SECOND)));
         for term in 3..if corrupt { 20 } else { 8 } {
             let (at_us, member) = (term * SECOND, term as usize % 2);
-            judge.on_transfer(at_us, GROUP, member);
-            judge.on_leader(at_us + MS, GROUP, Some((term, member)))?;
+            checker.on_transfer(at_us, GROUP, member);
+            checker.on_leader(at_us + MS, GROUP, Some((term, member)))?;
         }
         Ok(())
     });

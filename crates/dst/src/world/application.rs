@@ -102,7 +102,7 @@ pub trait Application: Sized {
     const HAS_SMALL_WRITES: bool = false;
     /// Whether a timed run fails if the engine does not mask a slow member. An application can do
     /// nothing about that.
-    const IS_MASKING_JUDGED: bool = false;
+    const IS_MASKING_CHECKED: bool = false;
     /// Whether the state machine of a named group can fail or hang, and so be quarantined without damage.
     const MAY_FAIL: bool = false;
 
@@ -130,7 +130,7 @@ pub trait Application: Sized {
         Ending::Done
     }
     /// Returns what a timed run allows the call, which has got `answer` or none. A call without
-    /// demands is not judged.
+    /// demands is not checked.
     fn demands(
         world: &World<Self>,
         call: &Self::Call,

@@ -1,4 +1,4 @@
-//! Carries out a timed run: injects its faults, and tells its `Judge` what happens.
+//! Carries out a timed run: injects its faults, and tells its `TimeChecker` what happens.
 
 use super::client::{CallId, Open};
 use super::event::Event;
@@ -7,8 +7,8 @@ use crate::faults::{Act, Fault};
 use crate::kit::raft::Checked;
 use crate::plan::Plan;
 use crate::timed::{
-    Absence, Demand, Device, Disturbance, Judge, LastingFaults, NEVER_US, Request, RequestEnd,
-    Target, Timing, script,
+    Absence, Demand, Device, Disturbance, LastingFaults, NEVER_US, Request, RequestEnd, Target,
+    TimeChecker, Timing, script,
 };
 use quorate_engine::core::action::Action;
 use quorate_engine::types::{GroupId, LogIndex, NodeId};
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 const CHECKS_PER_TICK: u64 = 10;
 
 pub struct TimedRun {
-    pub judge: Judge,
+    pub checker: TimeChecker,
     /// When each open call has passed each point on its way.
     stages: BTreeMap<CallId, Vec<(&'static str, u64)>>,
     /// The committed entries that each member has yet to apply, with the times of their commits.
@@ -33,10 +33,10 @@ impl TimedRun {
             return None;
         }
 
-        let mut judge = Judge::new(Timing::of(plan), LastingFaults::of(plan));
-        judge.is_masking_judged = A::IS_MASKING_JUDGED;
+        let mut checker = TimeChecker::new(Timing::of(plan), LastingFaults::of(plan));
+        checker.is_masking_checked = A::IS_MASKING_CHECKED;
         Some(TimedRun {
-            judge,
+            checker,
             stages: BTreeMap::new(),
             unapplied: BTreeMap::new(),
             thaws: Vec::new(),
@@ -49,16 +49,16 @@ impl<A: Application> World<A> {
         self.timed.as_mut().expect("the run is timed")
     }
 
-    pub fn is_judging_time(&self) -> bool {
+    pub fn is_checking_time(&self) -> bool {
         self.timed.is_some()
     }
 
-    pub fn judge(&mut self) -> &mut Judge {
-        &mut self.timed_run().judge
+    pub fn time_checker(&mut self) -> &mut TimeChecker {
+        &mut self.timed_run().checker
     }
 
     pub(super) fn run_timed(&mut self) -> Checked {
-        let faults = self.judge().faults.clone();
+        let faults = self.time_checker().faults.clone();
         let mut script = VecDeque::from(script(&self.plan, &faults));
         let mut waiting = faults.0;
         self.net.set_fault_free(true);
@@ -96,7 +96,8 @@ impl<A: Application> World<A> {
 
         // A member that is already away stays as it is, except that its crash loop continues.
         let (now_us, is_up) = (self.now_us, self.slots[member].live.is_some());
-        if !is_up || fault != Fault::CrashLoop && !self.judge().was_present(member, now_us, now_us)
+        if !is_up
+            || fault != Fault::CrashLoop && !self.time_checker().was_present(member, now_us, now_us)
         {
             return Ok(());
         }
@@ -108,13 +109,13 @@ impl<A: Application> World<A> {
         match fault {
             Fault::HalfOpen => self.continue_act(Act::HalfOpen { member, down_us: for_us })?,
             Fault::Pause => {
-                self.judge().on_absence(now_us, member, Absence::Silent);
+                self.time_checker().on_absence(now_us, member, Absence::Silent);
                 self.timed_run().thaws.push((now_us + for_us, member));
                 self.continue_act(Act::Pause { member, for_us })?;
             }
             Fault::RollingRestart => {
                 self.report.faults.fired(fault);
-                self.judge().on_absence(now_us, member, Absence::Stopping);
+                self.time_checker().on_absence(now_us, member, Absence::Stopping);
                 self.slots[member].rolling = true;
                 self.deliver_after(1, member, Action::Stop);
             }
@@ -132,24 +133,30 @@ impl<A: Application> World<A> {
         let (now_us, run) = (self.now_us, self.timed.as_mut().expect("the run is timed"));
         for (_, member) in run.thaws.extract_if(.., |(at_us, _)| *at_us <= now_us) {
             if self.slots[member].live.is_some() {
-                run.judge.on_thaw(now_us, member);
+                run.checker.on_thaw(now_us, member);
             }
         }
 
         for group in self.groups() {
             self.time_leader(group)?;
         }
-        self.judge().check_vacancies(now_us)?;
+        self.time_checker().check_vacancies(now_us)?;
 
         let unapplied = self.timed_run().unapplied.iter();
         let oldest = Vec::from_iter(unapplied.filter_map(|(key, all)| Some((*key, *all.front()?))));
         for ((m, group), entry) in oldest {
-            self.judge().check_request(&event(m, group, entry, now_us, RequestEnd::Unanswered))?;
+            self.time_checker().check_request(&event(
+                m,
+                group,
+                entry,
+                now_us,
+                RequestEnd::Unanswered,
+            ))?;
         }
         A::at(self, Stage::TimeChecked)
     }
 
-    /// Judges the calls that are still open, ends the faults, and compares the replicas.
+    /// Checks the calls that are still open, ends the faults, and compares the replicas.
     fn end_timed_run(&mut self) -> Checked {
         for c in 0..self.clients.len() {
             for (call, open) in
@@ -164,7 +171,7 @@ impl<A: Application> World<A> {
         self.calls.are_stopped = true;
 
         // Only a reboot ends a sync that never returns.
-        for lasting in run.judge.faults.0.iter().filter(|it| it.device().is_some()) {
+        for lasting in run.checker.faults.0.iter().filter(|it| it.device().is_some()) {
             lasting.members.iter().for_each(|m| self.power_off(*m));
         }
         self.heal_all()?;
@@ -176,13 +183,13 @@ impl<A: Application> World<A> {
     pub(super) fn lasting_sync_us(&mut self, m: usize, device: Device) -> u64 {
         let Some(run) = &mut self.timed else { return 0 };
         let mut total_us = 0;
-        for (fault, delay_us) in run.judge.faults.sync_delays(m, device, self.now_us) {
+        for (fault, delay_us) in run.checker.faults.sync_delays(m, device, self.now_us) {
             self.report.faults.mattered(fault);
             total_us += delay_us;
         }
 
         if total_us >= NEVER_US && device == Device::Wal {
-            run.judge.on_absence(self.now_us, m, Absence::Hung);
+            run.checker.on_absence(self.now_us, m, Absence::Hung);
         }
         total_us
     }
@@ -192,7 +199,7 @@ impl<A: Application> World<A> {
         let Some(run) = &self.timed else { return 0 };
         let draw = self.decisions.latency_rng.next_u64();
         let mut total_us = 0;
-        for (fault, delay_us) in run.judge.faults.message_delays((from, to), self.now_us, draw) {
+        for (fault, delay_us) in run.checker.faults.message_delays((from, to), self.now_us, draw) {
             self.report.faults.mattered(fault);
             total_us += delay_us;
         }
@@ -201,7 +208,7 @@ impl<A: Application> World<A> {
 
     /// Returns how long member `m` has to wait for the CPU if it needs it at `at_us`.
     pub(super) fn cpu_wait_us(&self, m: usize, at_us: u64) -> u64 {
-        self.timed.as_ref().map_or(0, |run| run.judge.faults.cpu_wait_us(m, at_us))
+        self.timed.as_ref().map_or(0, |run| run.checker.faults.cpu_wait_us(m, at_us))
     }
 
     /// Pauses member `m` if it is starved, and has to wait for the CPU now.
@@ -216,47 +223,47 @@ impl<A: Application> World<A> {
 
     pub(super) fn time_start(&mut self, m: usize) {
         let Some(run) = &mut self.timed else { return };
-        run.judge.on_return(self.now_us, m);
+        run.checker.on_return(self.now_us, m);
         if let Some(live) = &self.slots[m].live {
-            run.judge.on_priority(m, self.plan.member_priority(live.member.core.config()));
+            run.checker.on_priority(m, self.plan.member_priority(live.member.core.config()));
         }
     }
 
     pub fn time_single_event(&mut self) {
-        self.timed.iter_mut().for_each(|run| run.judge.on_single_event(self.now_us));
+        self.timed.iter_mut().for_each(|run| run.checker.on_single_event(self.now_us));
     }
 
     pub(super) fn time_stop(&mut self, m: usize) {
         let how = if self.net.vanished(self.now_us, m) { Absence::Silent } else { Absence::Closed };
-        self.timed.iter_mut().for_each(|run| run.judge.on_absence(self.now_us, m, how));
+        self.timed.iter_mut().for_each(|run| run.checker.on_absence(self.now_us, m, how));
     }
 
     pub(super) fn time_leader(&mut self, group: GroupId) -> Checked {
-        if !self.is_judging_time() {
+        if !self.is_checking_time() {
             return Ok(());
         }
 
         let with_term =
             |m: usize| Some((self.slots[m].live.as_ref()?.raft_state(group)?.term.0, m));
         let (now_us, leader) = (self.now_us, self.leader_of(group).and_then(with_term));
-        self.judge().on_leader(now_us, group, leader)
+        self.time_checker().on_leader(now_us, group, leader)
     }
 
     pub(super) fn time_transfer(&mut self, group: GroupId, to: NodeId) {
         if let (Some(to), Some(run)) = (self.index_of(self.cluster, to), &mut self.timed) {
-            run.judge.on_transfer(self.now_us, group, to);
+            run.checker.on_transfer(self.now_us, group, to);
         }
     }
 
     pub(super) fn time_snapshot_offer(&mut self, group: GroupId, to: NodeId) {
         if let (Some(to), Some(run)) = (self.index_of(self.cluster, to), &mut self.timed) {
-            run.judge.on_snapshot_offered(self.now_us, group, to);
+            run.checker.on_snapshot_offered(self.now_us, group, to);
         }
     }
 
     pub(super) fn time_snapshot(&mut self, m: usize, group: GroupId) {
         if let Some(run) = &mut self.timed {
-            run.judge.on_snapshot_installed(self.now_us, group, m);
+            run.checker.on_snapshot_installed(self.now_us, group, m);
         }
     }
 
@@ -274,24 +281,24 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Judges how long the entries up to `index` have taken to become visible on member `m`.
+    /// Checks how long the entries up to `index` have taken to become visible on member `m`.
     pub(super) fn time_applied(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
         let Some(run) = &mut self.timed else { return Ok(()) };
         let unapplied = run.unapplied.entry((m, group)).or_default();
         while let Some(entry) = unapplied.pop_front_if(|(oldest, _)| *oldest <= index) {
-            run.judge.check_request(&event(m, group, entry, self.now_us, RequestEnd::Served))?;
+            run.checker.check_request(&event(m, group, entry, self.now_us, RequestEnd::Served))?;
         }
         Ok(())
     }
 
-    /// Judges a call that has got `answer`, or has been given up.
+    /// Checks a call that has got `answer`, or has been given up.
     pub(super) fn time_call(
         &mut self,
         call: CallId,
         open: &Open<A::Call>,
         answer: Option<&A::Answer>,
     ) -> Checked {
-        if !self.is_judging_time() {
+        if !self.is_checking_time() {
             return Ok(());
         }
 
@@ -313,7 +320,11 @@ impl<A: Application> World<A> {
             end,
             stages: self.timed_run().stages.remove(&call).unwrap_or_default(),
         };
-        if request.demands.is_empty() { Ok(()) } else { self.judge().check_request(&request) }
+        if request.demands.is_empty() {
+            Ok(())
+        } else {
+            self.time_checker().check_request(&request)
+        }
     }
 }
 

@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_change_is_judged_as_a_whole() {
+    fn a_joint_change_is_checked_as_a_whole() {
         let voter = |id| Member { id: NodeId(id), ..Member::default() };
         let root = |ids: &[u64]| ClusterState {
             members: ids.iter().map(|&id| (NodeId(id), voter(id))).collect(),

@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_looks_invalid_is_judged_again_once_the_log_is_applied() {
+    fn a_change_that_looks_invalid_is_checked_again_once_the_log_is_applied() {
         let mut leader = Leader::new();
         add_follower(&mut leader.facts, GroupId::ROOT, 5);
         leader.root.applied = LogIndex(4);

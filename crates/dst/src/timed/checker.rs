@@ -1,4 +1,4 @@
-//! Records who was present and who led during a timed run. `requests` and `elections` judge by that.
+//! Records who was present and who led during a timed run. `requests` and `elections` use that record.
 
 use super::paths::{Paths, Standard};
 use super::{Demand, LastingFaults, NEVER_US, Timing};
@@ -51,7 +51,7 @@ pub(super) struct Tenure {
     pub until_us: u64,
 }
 
-pub struct Judge {
+pub struct TimeChecker {
     pub timing: Timing,
     pub faults: LastingFaults,
     pub(super) away: Vec<Away>,
@@ -71,12 +71,12 @@ pub struct Judge {
     /// By group and recipient, the time from the first offer of each Raft snapshot until its installation.
     pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
-    pub is_masking_judged: bool,
+    pub is_masking_checked: bool,
 }
 
-impl Judge {
-    pub fn new(timing: Timing, faults: LastingFaults) -> Judge {
-        Judge {
+impl TimeChecker {
+    pub fn new(timing: Timing, faults: LastingFaults) -> TimeChecker {
+        TimeChecker {
             timing,
             faults,
             away: Vec::new(),
@@ -89,7 +89,7 @@ impl Judge {
             detours: BTreeSet::new(),
             failures: Vec::new(),
             snapshots: BTreeMap::new(),
-            is_masking_judged: true,
+            is_masking_checked: true,
         }
     }
 
