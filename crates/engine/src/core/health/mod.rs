@@ -93,8 +93,8 @@ impl Health {
         Some((disk, working.map(|(id, _)| *id).collect()))
     }
 
-    /// Returns whether `successor` reaches a quorum whose disks work. If this member's disk is the `cause`
-    /// of a transfer, that quorum must do without it, or the election would wait for that disk.
+    /// Returns whether `successor` reaches a quorum whose WALs work, which is all that an election needs.
+    /// If the `cause` of a transfer is a disk that holds this member's WAL, that quorum must do without it.
     pub fn has_quorum(
         &self,
         facts: &Facts,
@@ -102,16 +102,24 @@ impl Health {
         successor: NodeId,
         cause: Resource,
     ) -> bool {
-        let peer = self.peers.get(&successor);
-        let Some(report) = peer.and_then(|it| it.current_report(facts)) else { return false };
+        let report_of = |id| self.peers.get(&id).and_then(|it: &Peer| it.current_report(facts));
+        let Some(report) = report_of(successor) else { return false };
+
+        let threshold_ms = facts.config.scaled_ms(Resource::Wal.threshold_ms());
+        let is_own_wal_bad = match cause {
+            Resource::Wal => true,
+            Resource::Store => self.wal.delays(facts).worst_ms >= threshold_ms,
+            Resource::Cpu | Resource::Links => false,
+        };
 
         quorum::holds(conf, |voter| {
             if voter == facts.node() {
-                return !cause.is_disk();
+                return !is_own_wal_bad;
             }
             let is_silent =
                 report.links.iter().any(|(id, link)| *id == voter && link.worst_ms == SILENT_MS);
-            !is_silent && !facts.verdicts.hung_peers.contains(&voter)
+            let hung = report_of(voter).and_then(|it| hung_disk(facts, it));
+            !is_silent && hung != Some(Resource::Wal)
         })
     }
 

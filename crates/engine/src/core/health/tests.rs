@@ -191,6 +191,25 @@ fn a_peer_that_is_deaf_or_hung_does_not_work() {
 }
 
 #[test]
+fn an_election_needs_a_quorum_of_wals_but_not_of_stores() {
+    let has_quorum = |own_waits: &[Resource], third: (NodeId, HealthReport)| {
+        let mut member = Member::new();
+        for resource in own_waits {
+            member.run(2_000, (*resource, 400), &[healthy(TWO), third.clone()]);
+        }
+
+        let conf = ConfState { voters: MEMBERS.into_iter().collect(), ..ConfState::default() };
+        member.health.has_quorum(&member.facts, &conf, TWO, own_waits[0])
+    };
+    let hung_store = (THREE, HealthReport { store: waits(9_000), ..HealthReport::default() });
+
+    assert!(has_quorum(&[Resource::Wal], hung_store));
+    assert!(has_quorum(&[Resource::Store], with_wal(THREE, 9_000)));
+    assert!(!has_quorum(&[Resource::Wal], with_wal(THREE, 9_000)));
+    assert!(!has_quorum(&[Resource::Store, Resource::Wal], with_wal(THREE, 9_000)));
+}
+
+#[test]
 fn a_wait_that_all_members_share_is_a_symptom_once_it_recurs() {
     let reports = [with_wal(TWO, 300), with_wal(THREE, 300)];
     let mut member = Member::new();

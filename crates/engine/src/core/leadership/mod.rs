@@ -82,11 +82,15 @@ impl Leadership {
         }
     }
 
-    /// Returns whether `member` is a voter that wants to lead, and has not kept losing the group.
+    /// Returns whether `member` is a voter that wants to lead, and has not kept losing the group. Its losses
+    /// do not count while this member's disk holds up all writes, which is worse than another election.
     pub fn is_willing(&self, facts: &Facts, group: &GroupState, member: NodeId) -> bool {
+        let is_waiting = facts.now_ms < self.history.waits_until_ms(facts, group, member);
+        let is_blocked = facts.verdicts.blocking_disk.is_some();
+
         group.conf.voters.contains(&member)
             && self.candidacies.rank(facts, group.id(), member) > Rank::Tiebreaker
-            && facts.now_ms >= self.history.waits_until_ms(facts, group, member)
+            && (!is_waiting || is_blocked)
     }
 
     /// Handles a change of the group's leader, which was `before`. `group.led_since_ms` must still be

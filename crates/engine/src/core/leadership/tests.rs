@@ -6,6 +6,7 @@ use crate::core::events::Event;
 use crate::core::group_state::GroupState;
 use crate::core::testing::{ME, facts, root_led_by};
 use crate::multiraft::wire::Candidacy;
+use crate::types::health::Resource;
 use crate::types::transfer::{TransferDelay, TransferReason};
 use crate::types::{Message, MessageBody, NodeId};
 use quorate_raft::Input;
@@ -187,6 +188,17 @@ fn the_wait_begins_again_when_the_member_returns_and_the_next_best_leads_meanwhi
     let second_best = Candidacy { process: THREE.0, priority: 70, is_stopping: false };
     leader.leadership.candidacies.on_candidacy(13_000, THREE, second_best);
     assert_eq!(leader.successor(Occasion::Review), Some(THREE));
+}
+
+#[test]
+fn a_leader_that_is_out_of_service_does_not_wait_for_a_member_that_keeps_losing() {
+    let mut leader = Leader::with_followers([50, 50]);
+    leader.take_over(TWO, 1_000);
+    leader.take_over(TWO, 2_000);
+    assert!(!leader.leadership.is_willing(&leader.facts, &leader.group, TWO));
+
+    leader.facts.verdicts.blocking_disk = Some(Resource::Store);
+    assert!(leader.leadership.is_willing(&leader.facts, &leader.group, TWO));
 }
 
 #[test]
