@@ -26,6 +26,8 @@ const HAND_OVER_US: u64 = 20;
 /// The longest that a job on one of several threads takes, normally and if it is slow.
 const APPLY_US: u64 = 300;
 const SLOW_APPLY_US: u64 = 100 * MS;
+/// The longest that an application's job hangs. The member goes on without it after 5 s.
+const HUNG_APPLY_US: u64 = 8_000 * MS;
 /// Interval at which a stalled step checks whether the stall has ended.
 const STALL_SLICE_US: u64 = 10 * MS;
 
@@ -326,8 +328,16 @@ impl<A: Application> World<A> {
         effects: Vec<Effect<A::Machine>>,
     ) -> Done {
         let is_calm = self.net.is_fault_free() || !self.plan.on(Fault::ApplyStall);
+        let may_hang = A::MAY_FAIL && self.plan.on(Fault::Buggify) && job.group() != GroupId::ROOT;
+
         let rng = &mut self.decisions.latency_rng;
-        let most_us = if !is_calm && rng.chance(1, 16) { SLOW_APPLY_US } else { APPLY_US };
+        let most_us = if is_calm || !rng.chance(1, 16) {
+            APPLY_US
+        } else if may_hang && rng.chance(1, 8) {
+            HUNG_APPLY_US
+        } else {
+            SLOW_APPLY_US
+        };
         let ends_us = self.now_us + HAND_OVER_US + 1 + rng.below(most_us);
         let live = self.live(m);
         publications::check_is_free(m, "lends", job.group(), &live.unpublished())?;
