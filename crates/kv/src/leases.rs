@@ -40,6 +40,8 @@ pub(super) struct GroupLeases {
     blocked: Vec<Blocked>,
     /// The term of this member's first request since `retry_in_new_term`.
     asked_in: Option<Term>,
+    /// The sequence number of this member's latest proposal of a TTL checkpoint.
+    checkpoint_seq: Option<u64>,
 }
 
 /// When a keepalive arrived, and its leases.
@@ -490,10 +492,18 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
 pub(super) fn checkpoint(core: &mut Core, group: GroupId) {
     let Some(interval_ms) = core.extension.config.lease_checkpoint_ms else { return };
     let Some(leader) = leadership(core, group) else { return };
+
+    let last = core.replica(group).expect("every group has a replica").last();
+    let is_pending = leases(core, group).checkpoint_seq.is_some_and(|seq| core.is_pending(seq));
+    if !is_pending && leader.applied >= last {
+        leases(core, group).lessor.forget_lost_checkpoints();
+    }
+
     let now = core.now_ms();
     let remaining = leases(core, group).lessor.checkpoints(now, interval_ms);
     if !remaining.is_empty() {
         let command = Command::LeaseCheckpoint { remaining, leader: Some(leader) };
-        core.propose_internal(group, &command.into());
+        let seq = core.propose_internal(group, &command.into());
+        leases(core, group).checkpoint_seq = Some(seq);
     }
 }

@@ -37,8 +37,6 @@ struct Lease {
     deadline_ms: u64,
     /// Sequence number of the pending revocation of this lease, if any.
     revoking: Option<u64>,
-    /// Whether a TTL checkpoint was proposed and may not be applied yet.
-    checkpointing: bool,
     /// When the lease was last granted, renewed or checkpointed, or its timer was restarted. The
     /// interval until its next TTL checkpoint counts from this time.
     counted_ms: u64,
@@ -63,6 +61,9 @@ pub struct Lessor {
     deadlines: BTreeSet<(u64, LeaseId)>,
     leading: bool,
     revokes: Vec<Revoke>,
+    /// The leases with a TTL checkpoint that was proposed and may not be applied yet. A lease has at most
+    /// one, or the first to be applied would hide the second from a keepalive.
+    checkpointing: BTreeSet<LeaseId>,
 }
 
 /// A revocation that this member has proposed as the leader.
@@ -124,11 +125,11 @@ impl Lessor {
         // Forget the revocations that this member proposed in earlier terms. Any that enter the log
         // in a later term are rejected when they are applied.
         self.revokes.clear();
+        self.checkpointing.clear();
         for (&id, lease) in &mut self.leases {
             let time_ms = seconds_to_ms(lease.restart_ttl_seconds());
             lease.deadline_ms = now_ms.saturating_add(grace_ms).saturating_add(time_ms);
             lease.revoking = None;
-            lease.checkpointing = false;
             lease.counted_ms = now_ms;
             self.deadlines.insert((lease.deadline_ms, id));
         }
@@ -150,6 +151,7 @@ impl Lessor {
         self.leases.clear();
         self.deadlines.clear();
         self.revokes.clear();
+        self.checkpointing.clear();
     }
 
     /// Records an applied grant, revocation or TTL checkpoint.
@@ -161,7 +163,6 @@ impl Lessor {
                     remaining_seconds: 0,
                     deadline_ms: now_ms.saturating_add(seconds_to_ms(ttl_seconds)),
                     revoking: None,
-                    checkpointing: false,
                     counted_ms: now_ms,
                 };
                 let before = self.leases.insert(id, lease);
@@ -169,6 +170,7 @@ impl Lessor {
             }
             LeaseChange::HasSource(_) => {}
             LeaseChange::Revoked { id } => {
+                self.checkpointing.remove(&id);
                 if let Some(lease) = self.leases.remove(&id) {
                     self.deadlines.remove(&(lease.deadline_ms, id));
                 }
@@ -176,7 +178,9 @@ impl Lessor {
             LeaseChange::Checkpoint { id, remaining_seconds } => {
                 if let Some(lease) = self.leases.get_mut(&id) {
                     lease.remaining_seconds = remaining_seconds.max(0);
-                    lease.checkpointing &= remaining_seconds <= 0;
+                    if remaining_seconds > 0 {
+                        self.checkpointing.remove(&id);
+                    }
                     if remaining_seconds <= 0 && lease.revoking.is_none() {
                         let (before, ttl) = (lease.deadline_ms, seconds_to_ms(lease.ttl_seconds));
                         lease.deadline_ms = before.max(now_ms.saturating_add(ttl));
@@ -208,7 +212,7 @@ impl Lessor {
         let (ttl_seconds, after) = (lease.ttl_seconds, lease.deadline_ms);
         // A checkpoint of the remaining TTL is stale after this renewal, and must be cleared. That
         // includes a checkpoint that is proposed but not yet applied.
-        let checkpointed = lease.remaining_seconds > 0 || lease.checkpointing;
+        let checkpointed = lease.remaining_seconds > 0 || self.checkpointing.contains(&id);
         lease.counted_ms = now_ms;
         self.deadline_moved(id, Some(before), after);
         Renewal::Renewed { ttl_seconds, checkpointed }
@@ -242,9 +246,12 @@ impl Lessor {
             if now_ms < lease.counted_ms.saturating_add(interval_ms) || lease.revoking.is_some() {
                 continue;
             }
+            if !self.checkpointing.insert(id) {
+                continue;
+            }
+
             let left = (deadline_ms - now_ms).div_ceil(1000);
             let left = i64::try_from(left).unwrap_or(i64::MAX).min(lease.ttl_seconds);
-            lease.checkpointing = true;
             lease.counted_ms = now_ms;
             remaining.push((id, left));
             if remaining.len() == buggify::limit("lease-checkpoints", CHECKPOINTS_MAX, 1) {
@@ -252,6 +259,11 @@ impl Lessor {
             }
         }
         remaining
+    }
+
+    /// Call this when no proposed TTL checkpoint can be applied any more.
+    pub(super) fn forget_lost_checkpoints(&mut self) {
+        self.checkpointing.clear();
     }
 
     /// Returns up to `REVOKES_MAX` expired leases that are not being revoked yet. After proposing
@@ -389,6 +401,23 @@ mod tests {
         lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 4_200);
         assert_eq!(lessor.renew(ID, 5_000), renewed(false));
         assert!(lessor.checkpoints(12_500, 3_000).is_empty(), "it ends within the interval");
+    }
+
+    #[test]
+    fn a_lease_has_one_checkpoint_under_way_at_a_time() {
+        let mut lessor = Lessor::default();
+        lessor.promote(0, 0);
+        granted(&mut lessor, 0);
+        assert_eq!(lessor.checkpoints(1_500, 1_000), [(ID, 9)]);
+        assert_eq!(lessor.checkpoints(2_500, 1_000), [], "the first is not applied yet");
+
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 9 }, 2_600);
+        assert_eq!(lessor.checkpoints(2_600, 1_000), [(ID, 8)]);
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 2_700);
+        assert_eq!(lessor.renew(ID, 2_700), renewed(true));
+
+        lessor.forget_lost_checkpoints();
+        assert_eq!(lessor.renew(ID, 2_800), renewed(false));
     }
 
     #[test]
