@@ -23,8 +23,18 @@ pub fn slower_by(facts: &Facts, member: &HealthReport, other: &HealthReport) -> 
 /// Returns the disk on which `member` has been waiting for so long that it counts as hung.
 pub fn hung_disk(facts: &Facts, member: &HealthReport) -> Option<Resource> {
     let disks = [(Resource::Wal, member.wal), (Resource::Store, member.store)];
-    let is_hung = |(_, delays): &(_, Delays)| delays.repeated_ms >= 2 * facts.election_ms();
+    let is_hung = |(_, delays): &(_, Delays)| delays.repeated_ms >= hung_ms(facts);
     disks.into_iter().find(is_hung).map(|(disk, _)| disk)
+}
+
+/// Returns whether a disk of `member` is hung or has recently been. A very slow disk counts as hung only
+/// towards the end of each operation.
+pub fn has_hung(facts: &Facts, member: &HealthReport) -> bool {
+    member.wal.worst_ms.max(member.store.worst_ms) >= hung_ms(facts)
+}
+
+fn hung_ms(facts: &Facts) -> u64 {
+    2 * facts.election_ms()
 }
 
 pub fn waits_longer(

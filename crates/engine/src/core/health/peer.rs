@@ -3,7 +3,7 @@
 //! A link's delay is the time by which a report takes longer than the one before it. Distance adds the
 //! same to each, so it does not count, and the clocks need not agree.
 
-use super::comparison::{hung_disk, slower_by};
+use super::comparison::{has_hung, slower_by};
 use super::window::Window;
 use crate::core::facts::Facts;
 use crate::multiraft::wire::{Delays, HealthReport};
@@ -114,7 +114,7 @@ impl Peer {
         let report = self.current_report(facts).filter(|_| is_proven);
 
         // Such a peer would only hand the leadership back.
-        let report = report.filter(|report| hung_disk(facts, report).is_none());
+        let report = report.filter(|report| !has_hung(facts, report));
         let lead = report.and_then(|report| slower_by(facts, own, report));
 
         let since_ms = self.lead.map_or(facts.now_ms, |(_, since_ms)| since_ms);

@@ -108,6 +108,16 @@ fn writes_that_the_leader_holds_back_count_as_stuck() {
 }
 
 #[test]
+fn a_member_whose_disk_has_just_hung_is_not_faster() {
+    let store = Delays { repeated_ms: 500, worst_ms: 2_800 };
+    let between_hangs = (TWO, HealthReport { store, ..HealthReport::default() });
+
+    let mut member = Member::new();
+    member.run(5_000, (Resource::Cpu, 400), &[between_hangs, healthy(THREE)]);
+    assert_eq!(member.verdict(), (Some(Resource::Cpu), vec![THREE]));
+}
+
+#[test]
 fn a_single_stall_is_no_impairment() {
     let mut member = Member::new();
     member.run(500, (Resource::Cpu, 400), &[healthy(TWO), healthy(THREE)]);

@@ -171,6 +171,7 @@ impl Leadership {
         let is_healthy = |id: NodeId| {
             facts.host.silence.is_present(id)
                 && (is_tiebreaker || !facts.peers.has_just_returned(id))
+                && !facts.verdicts.hung_peers.contains(&id)
                 && !situation.suspects.contains(&id)
                 && group.alarms.iter().all(|(member, _)| *member != id)
         };

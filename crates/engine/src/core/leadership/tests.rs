@@ -110,6 +110,13 @@ fn a_leader_yields_only_to_a_higher_priority() {
 }
 
 #[test]
+fn a_member_with_a_hung_disk_is_not_preferred() {
+    let mut leader = Leader::with_followers([70, 60]);
+    leader.facts.verdicts.hung_peers.insert(TWO);
+    assert_eq!(leader.successor(Occasion::Review), Some(THREE));
+}
+
+#[test]
 fn an_unfit_leader_tries_the_tiebreaker_last_and_pauses_between_attempts() {
     let mut leader = Leader::with_followers([10, 0]);
     let mut attempts = Vec::new();
