@@ -82,6 +82,12 @@ impl Follower {
         }
     }
 
+    /// A heartbeat in a later tick shows that the ignored request was not about the leader's loss. Its
+    /// rejection would count against that sender's next campaign.
+    pub(crate) fn forget_refuted_pre_vote(&mut self) {
+        self.ignored.take_if(|request| request.ticks > 0);
+    }
+
     pub fn on_read_index_reply(&mut self, context: u64, index: LogIndex, fx: &mut Effects) {
         for context in self.forwarded.answer(context) {
             fx.push(Effect::ReadReady { context, index });
