@@ -27,6 +27,7 @@ use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tonic::Status;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, StdError, http};
 
@@ -170,12 +171,38 @@ impl Front {
             if in_flight.is_over_limit() {
                 return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
             }
+
+            let request = match front.redirect_during_outage(request, &via, &in_flight).await {
+                Ok(request) => request,
+                Err(status) => return status.into_http(),
+            };
             if let Err(why) = front.0.node.wait_current().await {
                 return refusal(is_grpc(&request), &errors::catching_up(&why));
             }
             drop(in_flight);
             front.route(name, request, &via).await.map(TonicBody::new)
         })
+    }
+
+    /// Sends the client elsewhere, if it would go, while this member cannot update its list of keyspaces.
+    async fn redirect_during_outage<B>(
+        &self,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+        in_flight: &InFlight,
+    ) -> Result<http::Request<TonicBody>, Status>
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let request = request.map(TonicBody::new);
+        let route = Route { node: self.0.node.clone(), host: None };
+
+        let is_rpc = is_grpc(&request) && via.serves.grpc();
+        let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
+        match rpc.filter(|rpc| is_rpc && can_redirect(rpc, request.headers())) {
+            Some(rpc) if route.outage().is_some() => route.admit(rpc, request, in_flight).await,
+            _ => Ok(request),
+        }
     }
 
     /// Lets an administrator of the default keyspace act as `identity`, the root user of a named one. A
@@ -231,6 +258,16 @@ impl Front {
             if in_flight.is_over_limit() {
                 return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
             }
+
+            let admitted = match evicted {
+                Some(_) => Ok(request.map(TonicBody::new)),
+                None => front.redirect_during_outage(request, &via, &in_flight).await,
+            };
+            let request = match admitted {
+                Ok(request) => request,
+                Err(status) => return status.into_http(),
+            };
+
             let node = &front.0.node;
             let waited = match evicted {
                 Some(group) => Ok(node.load(group).await),
