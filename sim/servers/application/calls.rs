@@ -252,12 +252,28 @@ impl<const VERSION: u32> Caller<VERSION> {
     pub async fn activate(&self) -> Checked {
         let result = self.node.activate_version(2).await;
         self.note("default", "activate", &result);
-        if result.is_ok() {
-            let mut known = lock(&self.known);
-            known.active = 2;
-            let is_supported = known.binaries.values().all(|version| *version == 2);
-            ensure!(is_supported, "version-gate", "activated on the binaries {:?}", known.binaries);
+        if result.is_err() {
+            return Ok(());
         }
+
+        lock(&self.known).active = 2;
+        let mut binaries = lock(&self.known).binaries.clone();
+        if binaries.values().all(|version| *version == 2) {
+            return Ok(());
+        }
+
+        // A member that has never registered counts only while it runs.
+        let Ok(members) = self.node.members().await else { return Ok(()) };
+        let counts = |host: usize| {
+            let (id, is_running) =
+                self.client.world.with(host, |it| (it.member, it.process.is_some()));
+            is_running || members.iter().any(|it| Some(it.id) == id && !it.name.is_empty())
+        };
+        let restarted = lock(&self.known).binaries.clone();
+        binaries.retain(|host, version| restarted[host] == *version && counts(*host));
+
+        let is_supported = binaries.values().all(|version| *version == 2);
+        ensure!(is_supported, "version-gate", "activated on the binaries {binaries:?}");
         Ok(())
     }
 }

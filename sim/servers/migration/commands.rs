@@ -223,6 +223,7 @@ impl Scenario {
             return Ok(());
         }
         let (keyspace, last_revision) = (status.keyspace, status.revision);
+        lock(&self.history).promotions.push(last_revision + 1..last_revision + BUMP_REVISION);
         admin
             .promote(pb::MigrationPromoteRequest {
                 keyspace,

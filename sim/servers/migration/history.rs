@@ -25,6 +25,8 @@ pub struct History {
     pub acknowledged_by_follower: i64,
     /// The highest revision that a client or a promotion may have compacted at.
     pub compacted: i64,
+    /// The revisions that each requested promotion would skip.
+    pub promotions: Vec<Range<i64>>,
     /// For each key with a lease, until when the lease is promised to last.
     promised_us: BTreeMap<Bytes, u64>,
     /// For each such key, when its deletion was first seen, and in which revision.
@@ -77,7 +79,13 @@ impl History {
     }
 
     /// Checks that a watcher which expected `next` was rightly canceled for a compaction.
-    pub fn canceled(&self, next: i64, compacted: i64) -> Checked {
+    pub fn canceled(&mut self, next: i64, compacted: i64) -> Checked {
+        // A watcher can see a promotion before the monitor does.
+        if let Some(skipped) = self.promotions.iter().find(|it| it.end == compacted) {
+            self.lost = skipped.clone();
+            self.compacted = self.compacted.max(compacted);
+        }
+
         ensure!(
             next < compacted && compacted <= self.compacted || !self.is_shared(compacted),
             "migration-events",

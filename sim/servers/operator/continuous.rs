@@ -259,6 +259,11 @@ impl Backup {
         // More advances than keyspaces are repeated work.
         let keyspaces = lock(&log.status).keyspaces.len();
         let mut stalled_us = since_us + SILENCE_US;
+
+        // A new process first reads the backup that it continues.
+        if keyspaces == 0 {
+            stalled_us = stalled_us.max(self.bucket.read_us.load(Ordering::Relaxed) + SILENCE_US);
+        }
         for &at_us in lock(&log.advances_us).iter().filter(|it| **it > since_us).take(keyspaces) {
             if at_us <= stalled_us {
                 stalled_us = at_us + SILENCE_US;

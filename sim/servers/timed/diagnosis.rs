@@ -31,6 +31,8 @@ const COMMAND_ELECTIONS: u64 = 5;
 const DELAY: &str = "recurring-delay";
 /// The findings about a member whose peers do not reach it.
 const UNCONNECTED: &[&str] = &["disconnected", "peer-disconnected", "unreachable", "no-quorum"];
+/// A wait counts for eight election timeouts, and an impairment lasts for five more.
+const MEMORY_ELECTIONS: u64 = 13;
 
 /// Asks one member as `ctl diagnose` does.
 async fn survey(run: Arc<TimedRun>, host: usize) -> EndpointReport {
@@ -90,6 +92,9 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     };
 
     // A member remembers the delays that an earlier absence has caused.
+    let remembered_us = began_us.saturating_sub(MEMORY_ELECTIONS * run.world.plan.election_us());
+    let returned = absent_since(remembered_us);
+    found.retain(|finding| !is_aftermath(finding, &checker.faults.0, &returned));
     check_explained(&found, &checker.faults.0, &absent_since(began_us), elections)?;
     check_explained(&delays, &checker.faults.0, &absent_since(0), elections)?;
     found.extend(delays);
@@ -99,6 +104,20 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
         is_noticeable(it, plan.election_us()) && !is_hidden(&checker, it, plan.members, began_us)
     };
     checker.faults.0.iter().filter(is_due).try_for_each(|lasting| check_named(&found, lasting))
+}
+
+/// Returns whether a member without a lasting fault is impaired by its own recent absence. It may have
+/// been frozen repeatedly, or have needed long to connect again over another member's bad link.
+fn is_aftermath(finding: &Finding, faults: &[LastingFault], returned: &[usize]) -> bool {
+    let explains = |host: &usize| {
+        let has_bad_link = faults.iter().flat_map(|it| &it.links).any(|(_, to)| to == host);
+        let is_cause = finding.problem.contains("the CPU")
+            || has_bad_link && finding.problem.contains("its links");
+
+        let has_own_fault = faults.iter().any(|it| it.members.contains(host));
+        names(finding, *host) && is_cause && !has_own_fault
+    };
+    finding.kind == "impaired" && returned.iter().any(explains)
 }
 
 /// Returns whether the members are sure to meet a delay beyond the manual's threshold for the fault.

@@ -12,6 +12,8 @@ const MASKING_ELECTIONS: u64 = 5;
 /// A transfer takes the successor's report, its last entries, its reply and the order to campaign across
 /// the old leader's link. A loss can delay each.
 const TRANSFER_HOPS: u64 = 4;
+/// The members compare their waits of this many election timeouts.
+const WINDOW_ELECTIONS: u64 = 8;
 
 /// How a member has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +74,8 @@ pub struct TimeChecker {
     pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
     pub is_masking_checked: bool,
+    /// When a frozen member has last resumed.
+    thawed_us: Option<u64>,
 }
 
 impl TimeChecker {
@@ -90,6 +94,7 @@ impl TimeChecker {
             failures: Vec::new(),
             snapshots: BTreeMap::new(),
             is_masking_checked: true,
+            thawed_us: None,
         }
     }
 
@@ -137,10 +142,17 @@ impl TimeChecker {
         let absences = self.away.iter().flat_map(|it| [it.from_us, it.until_us]);
         let events = absences.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
         let latest_us = onsets.chain(events).max().unwrap_or(0);
+        let mut noticed_us = latest_us + MASKING_ELECTIONS * self.timing.election_us;
 
         let lossy = self.faults.begun_by(now_us).filter(|it| it.fault == Fault::LossyLink);
         let transfer_us: u64 = lossy.map(|it| TRANSFER_HOPS * it.delay_us).sum();
-        latest_us + MASKING_ELECTIONS * self.timing.election_us + transfer_us
+
+        // A frozen member gets every message late. While that is remembered, no link to it is clearly better.
+        if let Some(thawed_us) = self.thawed_us.filter(|it| transfer_us > 0 && *it <= now_us) {
+            let forgotten_us = thawed_us + WINDOW_ELECTIONS * self.timing.election_us;
+            noticed_us = noticed_us.max(forgotten_us + self.timing.election_us);
+        }
+        noticed_us + transfer_us
     }
 
     pub fn on_single_event(&mut self, now_us: u64) {
@@ -178,6 +190,13 @@ impl TimeChecker {
     pub fn on_snapshot_installed(&mut self, now_us: u64, group: GroupId, member: usize) {
         if let Some(last) = self.snapshots.get_mut(&(group, member)).and_then(|it| it.last_mut()) {
             last.end = last.end.min(now_us);
+        }
+    }
+
+    /// A member gets the entries after an installed snapshot only once that is durable.
+    pub(crate) fn on_snapshot_durable(&mut self, now_us: u64, group: GroupId, member: usize) {
+        if let Some(last) = self.snapshots.get_mut(&(group, member)).and_then(|it| it.last_mut()) {
+            last.end = last.end.max(now_us);
         }
     }
 
@@ -223,15 +242,20 @@ impl TimeChecker {
 
     /// Records that a frozen member runs again. If its WAL was hung, it still is.
     pub fn on_thaw(&mut self, now_us: u64, member: usize) {
+        self.thawed_us = Some(now_us);
         self.end_absences(now_us, member, |how| how != Absence::Hung);
     }
 
     /// The member gets the time to connect, and to fetch what it has missed.
     fn end_absences(&mut self, now_us: u64, member: usize, ends: impl Fn(Absence) -> bool) {
-        let write_us = self.longest_us(now_us, Demand::Write, member);
-
         // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
-        let catch_up_us = self.timing.redial_us + self.timing.tick_us + 3 * write_us;
+        let needed_at = |at_us| {
+            let write_us = self.longest_us(at_us, Demand::Write, member);
+            self.timing.redial_us + self.timing.tick_us + 3 * write_us
+        };
+
+        // A fault that begins meanwhile slows that down too.
+        let catch_up_us = needed_at(now_us + needed_at(now_us));
 
         for away in self.away.iter_mut().filter(|it| it.member == member && ends(it.how)) {
             away.until_us = away.until_us.min(now_us + catch_up_us);

@@ -77,6 +77,15 @@ impl TimeChecker {
             has_led && is_third && now_us < away.until_us + wait_us
         };
         let missed_since_us = self.away.iter().rfind(is_missed).map(|away| away.from_us);
+
+        // The same happens while it is impaired.
+        let has_left = |member: &usize| {
+            let has_led = self.tenures[&group].iter().any(|it| it.member == *member);
+            has_led && *member != to && *member != tenure.member
+        };
+        let impairment = self.faults.begun_by(now_us).find(|it| it.members.iter().any(has_left));
+        let missed_since_us = missed_since_us.or(impairment.map(|it| it.from_us));
+
         if group != GroupId::ROOT {
             self.detours.extend(missed_since_us.map(|since_us| (group, since_us)));
         }

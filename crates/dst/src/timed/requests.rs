@@ -8,6 +8,7 @@ use super::{Demand, NEVER_US, TimeChecker, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
+use crate::plan::SECOND;
 use quorate_engine::types::GroupId;
 use std::ops::Range;
 
@@ -262,7 +263,12 @@ impl TimeChecker {
         let paths = self.paths(Standard::MembersUsed, began_us, ended_us);
         let late_us = self.timing.tick_us + 3 * paths.step_us(member);
         let each_us = self.timing.request_timeout_us + late_us;
-        let limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
+        let mut limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
+
+        // The request's timeout begins after this wait ("After a start" in `docs/failures.md`).
+        if self.may_be_catching_up(member, began_us) {
+            limit_us += 2 * self.timing.election_us + 2 * SECOND;
+        }
         ensure!(
             ended_us - began_us <= limit_us,
             "request-hangs",

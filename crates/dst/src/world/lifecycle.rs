@@ -215,6 +215,10 @@ impl<A: Application> World<A> {
     /// first collects further actions for that many microseconds.
     pub fn act(&mut self, m: usize, action: Action<A::Machine>) -> Checked {
         self.record_read(m, &action);
+        if let Action::SnapshotDurable { group, .. } = &action {
+            self.time_durable_snapshot(m, *group);
+        }
+
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);

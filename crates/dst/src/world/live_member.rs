@@ -381,12 +381,12 @@ impl<M: StateMachine> Live<M> {
 
     /// Returns the job to which the group is lent. It changes nothing until its event.
     fn lent(&self, group: GroupId) -> Option<&LentJob<M>> {
-        self.applying.iter().map(|it| &it.job).find(|job| job.group() == group)
+        self.applying.iter().map(|it| &it.job).rfind(|job| job.group() == group)
     }
     /// Returns the group's state machine, even if it is evicted or lent.
     pub fn machine(&self, group: GroupId) -> Option<&M> {
-        let loaded = self.applier().machine(group).or_else(|| self.lent(group)?.machine());
-        loaded.or_else(|| Some(&self.evicted_state(group)?.1))
+        let own = self.applier().machine(group).or_else(|| Some(&self.evicted_state(group)?.1));
+        own.or_else(|| self.lent(group)?.machine())
     }
 
     pub fn view(&self, group: GroupId) -> Option<M::View> {
@@ -398,10 +398,10 @@ impl<M: StateMachine> Live<M> {
         let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
         self.applier()
             .state_hash(group)
+            .or_else(evicted)
             .or_else(|| {
                 self.lent(group).and_then(|job| Some((job.applied(), job.machine()?.state_hash())))
             })
-            .or_else(evicted)
             .or_else(|| Some(self.quarantined_state(group)?.0))
     }
     /// Returns whether a loaded group is in the middle of a large command.

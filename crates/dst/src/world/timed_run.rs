@@ -261,6 +261,12 @@ impl<A: Application> World<A> {
         }
     }
 
+    pub(super) fn time_durable_snapshot(&mut self, m: usize, group: GroupId) {
+        if let Some(run) = &mut self.timed {
+            run.checker.on_snapshot_durable(self.now_us, group, m);
+        }
+    }
+
     pub(super) fn time_snapshot(&mut self, m: usize, group: GroupId) {
         if let Some(run) = &mut self.timed {
             run.checker.on_snapshot_installed(self.now_us, group, m);

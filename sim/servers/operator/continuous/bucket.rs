@@ -30,6 +30,8 @@ pub struct Bucket {
     /// The time and the contents just after a random delete, as a killed process would leave them.
     pub half_pruned: Mutex<Option<(u64, Objects)>>,
     pub deletes: AtomicU64,
+    /// When an object was last read.
+    pub read_us: AtomicU64,
     pub held_bases: Mutex<HeldBases>,
     /// The name of the latest heartbeat, and the contents just after it was written.
     pub at_heartbeat: Mutex<Option<(String, Objects)>>,
@@ -50,6 +52,7 @@ impl Bucket {
             refuses_deletes: false,
             half_pruned: Mutex::default(),
             deletes: 0.into(),
+            read_us: 0.into(),
             held_bases: HeldBases::None.into(),
             at_heartbeat: Mutex::default(),
             unlisted: Mutex::default(),
@@ -105,6 +108,7 @@ impl ObjectStore for Bucket {
             if lock(&self.unreadable).remove(name) {
                 return Err("internal error".to_string());
             }
+            self.read_us.store(self.client.world.recorder.now_us(), Ordering::Relaxed);
             self.objects.get(name, sink).await
         }))
     }
