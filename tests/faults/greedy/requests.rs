@@ -251,10 +251,14 @@ fn arguments(rpc: &str, tenants: &Tenants) -> (Effect, Value) {
         "Keyspaces/Delete" => (Destroys, json!([{"name": tenants::POLITE, "now": true}])),
         "Keyspaces/Load" => (Destroys, json!([{"name": tenants::POLITE, "piece": large_value()}])),
         "Migration/Start" => (Destroys, json!([{"endpoints": [url], "ca": large_value()}])),
-        "Migration/Forward" | "Migration/Switch" | "Migration/Abort" | "Migration/Promote"
-        | "Migration/Stop" | "Migration/Fence" => {
-            (Destroys, json!([{"keyspace": tenants::POLITE}]))
-        }
+        "Migration/Forward"
+        | "Migration/Switch"
+        | "Migration/Abort"
+        | "Migration/Promote"
+        | "Migration/Stop"
+        | "Migration/Fence"
+        | "Migration/Finish"
+        | "Migration/ForgetCredentials" => (Destroys, json!([{"keyspace": tenants::POLITE}])),
         _ => panic!("add the most expensive requests of {rpc} here"),
     }
 }
