@@ -255,7 +255,8 @@ impl TimeChecker {
         };
 
         // A fault that begins meanwhile slows that down too.
-        let catch_up_us = needed_at(now_us + needed_at(now_us));
+        let needed_us = needed_at(now_us);
+        let catch_up_us = needed_us.max(needed_at(now_us + needed_us));
 
         for away in self.away.iter_mut().filter(|it| it.member == member && ends(it.how)) {
             away.until_us = away.until_us.min(now_us + catch_up_us);

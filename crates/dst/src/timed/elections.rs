@@ -12,6 +12,9 @@ use quorate_engine::types::GroupId;
 /// The ticks between the campaigns of two voters.
 const CAMPAIGN_TICKS_APART: u64 = 2;
 
+/// The term of a group's first election.
+const FIRST_TERM: u64 = 2;
+
 /// A leader notices that it has lost its quorum within two election timeouts, and its followers need as
 /// long again. An election within this many can thus still be the result of a fault.
 const AFTERMATH_ELECTIONS: u64 = 4;
@@ -127,8 +130,11 @@ impl TimeChecker {
         Ok(())
     }
 
+    /// Returns how many leaders the group may have had. The first can have come before the run was observed.
     pub fn won_elections(&self, group: GroupId) -> u64 {
-        self.won_terms.iter().filter(|(of, _)| *of == group).count() as u64
+        let terms = || self.won_terms.iter().filter(|(of, _)| *of == group).map(|(_, term)| *term);
+        let unobserved = terms().min().map_or(0, |first| first.saturating_sub(FIRST_TERM));
+        unobserved + terms().count() as u64
     }
 
     /// Returns the number of leaders that have served `group`.

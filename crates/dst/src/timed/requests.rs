@@ -323,8 +323,13 @@ impl TimeChecker {
 
         // A request that meets a transfer or an election is checked once the new leader has settled.
         let tenures = self.tenures.get(&request.group).into_iter().flatten();
-        let changed_us = tenures.map(|it| it.from_us).filter(|it| *it <= until_us).max();
-        let settled_us = changed_us.map_or(0, |it| it + self.timing.election_us);
+        let latest = tenures.filter(|it| it.from_us <= until_us).max_by_key(|it| it.from_us);
+        let settled_us = latest.map_or(0, |tenure| {
+            // Even a read waits for the leader's first entry, which may be behind another write.
+            let write_us = paths.demand_us(Demand::Write, request.member, tenure.member);
+            let first_entry_us = if write_us < NEVER_US { 2 * write_us } else { 0 };
+            tenure.from_us + self.timing.election_us.max(first_entry_us)
+        });
         let ready_us = settled_us.max(self.installed_at_us(request));
         let start_us = from_us.max(self.masked_at_us(until_us)).max(ready_us);
 
