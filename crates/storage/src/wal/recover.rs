@@ -196,8 +196,9 @@ fn read(
     let mut spares = SpareSegments::discover(disk, dir, &names, options)?;
     for sequence in unneeded {
         probe("recovery/wal-obsolete-segment-released");
-        let length = check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
-        spares.release(dir.join(segment_name(*sequence)), length);
+        check_unneeded(disk, dir, *sequence, &tail.header.identity)?;
+        // It may have been given up for a bad sector, which only the last process knew.
+        spares.release_to_delete(dir.join(segment_name(*sequence)));
     }
 
     let mut replay = Replay { keeps_trace, ..Replay::new(&tail, oldest) };
@@ -224,21 +225,18 @@ fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
 }
 
 /// Checks that an obsolete segment file belongs to this WAL, so that another WAL's file is not
-/// recycled or deleted. Returns the file's length in bytes.
+/// deleted.
 fn check_unneeded(
     disk: &dyn Disk,
     dir: &Path,
     sequence: u64,
     identity: &WalIdentity,
-) -> Result<u64, StorageError> {
+) -> Result<(), StorageError> {
     match Segment::open(disk, dir, sequence) {
-        Ok((segment, header)) => {
-            check_identity(&segment.path, &header.identity, identity)?;
-            Ok(segment.length)
-        }
+        Ok((segment, header)) => check_identity(&segment.path, &header.identity, identity),
         // Corruption is harmless in a segment that is no longer needed.
-        Err(StorageError::Corrupt { .. }) => Ok(0),
-        Err(error) if is_medium_error(&error) => Ok(0),
+        Err(StorageError::Corrupt { .. }) => Ok(()),
+        Err(error) if is_medium_error(&error) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -106,6 +106,12 @@ impl SpareSegments {
         self.released.push((path, length));
     }
 
+    /// Like `release`, for a segment that may have bad sectors, and so must not be reused.
+    pub fn release_to_delete(&mut self, path: PathBuf) {
+        // A file of the wrong length is deleted.
+        self.release(path, 0);
+    }
+
     /// Turns the segments that the WAL no longer needs into spare files by renaming them. A segment
     /// is deleted instead if it does not have the configured length, or if there are enough spares.
     /// Returns false if there was nothing to rename or delete.
@@ -409,10 +415,10 @@ impl Wal {
             self.live.pop();
             if gone.is_damaged {
                 probe("repair/damaged-segment-deleted");
+                self.spares.release_to_delete(gone.path);
+            } else {
+                self.spares.release(gone.path, gone.length);
             }
-            // A damaged segment may have bad sectors, so it must not be reused. Pass a length of 0,
-            // because a spare file with the wrong length is deleted.
-            self.spares.release(gone.path, if gone.is_damaged { 0 } else { gone.length });
         }
         let is_live = |(group, index): &(_, _), (at, _): &mut (_, bool)| {
             self.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at))

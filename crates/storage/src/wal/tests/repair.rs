@@ -3,7 +3,7 @@
 use super::model::Model;
 use super::work::{Mix, random_batch};
 use super::*;
-use crate::io::SECTOR_BYTES;
+use crate::io::{Disk as _, OpenMode, SECTOR_BYTES};
 use crate::types::StorageError;
 use crate::wal::batch::{HEAD_BYTES, HEAD_MAGIC, MIRROR_MAGIC, batch_seed, marker};
 use crate::wal::segment::{HEADER_FIXED_BYTES, Header, Segment};
@@ -278,6 +278,30 @@ fn a_segment_in_which_a_read_finds_damage_is_deleted_after_the_repair() {
     while wal.prepare_spare().unwrap() {}
     assert!(!disk.files().contains(&path));
     model.check_reads(&wal);
+}
+
+#[test]
+fn a_damaged_segment_is_not_reused_after_a_restart_just_before_its_deletion() {
+    let disk = MemDisk::new(1);
+    let (mut wal, model) = filled(&disk);
+    let (path, data) = wal.location_of(group(1), LogIndex(5)).unwrap();
+    disk.make_unreadable(&path, data.start, 1);
+    assert_eq!(wal.read_intact(group(1), LogIndex(5), LogIndex(5), 0).unwrap(), []);
+    while wal.has_damaged_segment() {
+        let damaged = wal.damaged_entries();
+        repair_from(&model, &mut wal, &damaged);
+        wal.prepare_spare().unwrap();
+    }
+    assert!(disk.files().contains(&path));
+    drop(wal);
+
+    let options = WalOptions { spare_segments: 8, ..OPTIONS };
+    let (mut wal, _) = Wal::open(Arc::new(disk.clone()), dir(), options).unwrap();
+    while wal.prepare_spare().unwrap() {}
+    for path in disk.files() {
+        let file = disk.open(&path, OpenMode::Read).unwrap();
+        assert!(file.read_at(&mut [0], data.start).is_ok(), "{path:?} has the bad sector");
+    }
 }
 
 #[test]
