@@ -66,7 +66,10 @@ enum Phase {
         from: Position,
     },
     /// A `Relocation` is running.
-    Lent,
+    Lent {
+        offset: u64,
+        group: GroupId,
+    },
 }
 
 /// The index of one of a group's trees, and a key in it.
@@ -190,7 +193,7 @@ impl<M: StateMachine> Applier<M> {
                 self.checkpoints >= *until || (self.running.is_none() && !self.checkpoint_wanted)
             }
             Phase::Moving { .. } => self.running.is_none() && !self.checkpoint_wanted,
-            Phase::Lent => false,
+            Phase::Lent { .. } => false,
         }
     }
 
@@ -257,7 +260,7 @@ impl<M: StateMachine> Applier<M> {
                 self.count_background_step(1, dirty, |by| &mut by.defragmentation);
                 self.settle()
             }
-            Phase::Lent => unreachable!("nothing is lent"),
+            Phase::Lent { .. } => unreachable!("nothing is lent"),
         };
 
         self.defragmentation = Some(running);
@@ -287,11 +290,11 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<(Loan<M>, Relocation)>, StorageError> {
         let Some(loan) = self.take_out(group, None)? else { return Ok(None) };
         let running = self.defragmentation.as_mut().expect("there is a group to relocate");
-        let Phase::Moving { offset, group: last, from } =
-            std::mem::replace(&mut running.phase, Phase::Lent)
-        else {
+        let Phase::Moving { offset, group: last, ref mut from } = running.phase else {
             unreachable!("there is a group to relocate")
         };
+        let from = if group == last { std::mem::take(from) } else { Position::default() };
+        running.phase = Phase::Lent { offset, group };
 
         let pages_max = if running.asked {
             buggify::limit("defragment-step", STEP_PAGES_MAX, 4)
@@ -302,7 +305,7 @@ impl<M: StateMachine> Applier<M> {
             offset,
             pages: (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize,
             dirty_before: self.store.sizes().dirty_bytes,
-            next: Ok(Some(if group == last { from } else { Position::default() })),
+            next: Ok(Some(from)),
         };
         Ok(Some((loan, step)))
     }
@@ -310,20 +313,32 @@ impl<M: StateMachine> Applier<M> {
     pub(crate) fn end_relocation(
         &mut self,
         Loan { state, .. }: Loan<M>,
-        Relocation { offset, dirty_before, next, .. }: Relocation,
+        Relocation { dirty_before, next, .. }: Relocation,
     ) -> Result<(), StorageError> {
         let group = state.group;
         self.put_back(state);
         // A damaged page leaves the tree usable, so only the rest of the group's pages are skipped.
-        let phase = match self.unless_damaged(next)?.flatten() {
+        let next = self.unless_damaged(next)?.flatten();
+        self.continue_moving(group, next);
+        self.count_background_step(1, dirty_before, |by| &mut by.defragmentation);
+        Ok(())
+    }
+
+    /// Ends the wait for a step in `group`, and goes on at `next` or with the following group. Nothing
+    /// waits for a step that was set aside as hung.
+    pub(super) fn continue_moving(&mut self, group: GroupId, next: Option<Position>) {
+        let Some(running) = &mut self.defragmentation else { return };
+        let Phase::Lent { offset, group: lent } = running.phase else { return };
+        if lent != group {
+            return;
+        }
+
+        running.phase = match next {
             Some(from) => Phase::Moving { offset, group, from },
             None => {
                 Phase::Moving { offset, group: GroupId(group.0 + 1), from: Position::default() }
             }
         };
-        self.defragmentation.as_mut().expect("it lasts while a group is lent").phase = phase;
-        self.count_background_step(1, dirty_before, |by| &mut by.defragmentation);
-        Ok(())
     }
 }
 

@@ -147,6 +147,8 @@ impl<M: StateMachine> Applier<M> {
         }
 
         self.lent.retain(|other| *other != group);
+        self.continue_moving(group, None);
+
         let failure = self.failure(group, index, FailureKind::Hang, cause);
         if self.eviction.evicted.remove(&group) {
             self.fail_to_load(group, &GroupMeta { applied, ..GroupMeta::default() }, failure)?;
