@@ -174,6 +174,8 @@ wire_table! {
 pub struct HealthReport {
     /// The sender's clock. Only the difference between two reports means anything.
     pub sent_ms: u64,
+    /// The `sent_ms` of the receiver's latest report, plus the time since that arrived. Zero if none has.
+    pub echo_ms: u64,
     pub cpu: Delays,
     pub store: Delays,
     pub wal: Delays,
@@ -181,17 +183,21 @@ pub struct HealthReport {
     pub inbound: Delays,
     /// The sender's links to all other members, each in its worse direction.
     pub links: Vec<(NodeId, Delays)>,
+    /// The members whose votes would reach the sender too late.
+    pub distant: Vec<NodeId>,
     pub is_impaired: bool,
 }
 
 wire_table! {
     struct HealthReport {
         sent_ms: Varint,
+        echo_ms: Varint,
         cpu: Nested,
         store: Nested,
         wal: Nested,
         inbound: Nested,
         links: List<(Varint, Nested), 3>,
+        distant: List<Varint, 1>,
         is_impaired: Flag,
     }
 }

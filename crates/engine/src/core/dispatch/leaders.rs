@@ -104,7 +104,8 @@ impl<M: StateMachine> Core<M> {
         }
 
         let awaits_writes = self.proposals.awaited_groups().any(|group| group == GroupId::ROOT);
-        let changed = self.health.tick(&self.facts, awaits_writes, &mut self.decisions);
+        self.health.review_writes(&self.facts, awaits_writes, self.proposals.held_since_ms());
+        let changed = self.health.tick(&self.facts, &mut self.decisions);
         self.carry_out();
 
         let Some(verdicts) = changed else { return };

@@ -360,9 +360,13 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn time_out_requests(&mut self) {
-        while let Some(expired) = self.proposals.next_expired(self.facts.now_ms) {
+        while let Some(expired) = self.proposals.next_expired(&self.facts) {
             let error = timeout_error(&self.facts, self.state(expired.group), expired);
-            self.fail(expired.seq, &error);
+            if expired.is_one_of_batch {
+                self.finish(expired.seq, Err(error));
+            } else {
+                self.fail(expired.seq, &error);
+            }
         }
     }
 

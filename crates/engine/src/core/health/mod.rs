@@ -53,6 +53,9 @@ pub struct Health {
     symptoms: Symptoms,
     /// How far the root group's log was handed out when writes were first seen waiting there, and when.
     waiting: Option<(LogIndex, u64)>,
+    /// Since when a disk has kept all clients' writes from being proposed. The log can advance meanwhile,
+    /// with the members' own entries.
+    held_since_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +96,7 @@ impl Health {
         Some((disk, working.map(|(id, _)| *id).collect()))
     }
 
-    /// Returns whether `successor` reaches a quorum whose WALs work, which is all that an election needs.
+    /// Returns whether `successor` reaches a quorum with working WALs in time, which is all that an election needs.
     /// If the `cause` of a transfer is a disk that holds this member's WAL, that quorum must do without it.
     pub fn has_quorum(
         &self,
@@ -119,7 +122,7 @@ impl Health {
             let is_silent =
                 report.links.iter().any(|(id, link)| *id == voter && link.worst_ms == SILENT_MS);
             let hung = report_of(voter).and_then(|it| hung_disk(facts, it));
-            !is_silent && hung != Some(Resource::Wal)
+            !is_silent && !report.distant.contains(&voter) && hung != Some(Resource::Wal)
         })
     }
 
@@ -181,12 +184,7 @@ impl Health {
     }
 
     /// Reports to the peers, and reviews the verdicts. Returns them if they have changed.
-    pub fn tick(
-        &mut self,
-        facts: &Facts,
-        awaits_writes: bool,
-        out: &mut Decisions,
-    ) -> Option<Verdicts> {
+    pub fn tick(&mut self, facts: &Facts, out: &mut Decisions) -> Option<Verdicts> {
         // Until then, a peer may be silent only because its release is too old.
         if facts.cluster.version < ClusterVersion::V5 {
             return None;
@@ -196,13 +194,13 @@ impl Health {
         let own = self.own_report(facts);
         for (&id, peer) in &mut self.peers {
             peer.compare(facts, &own);
-            let report = HealthReport { inbound: peer.inbound(facts), ..own.clone() };
+            let (inbound, echo_ms) = (peer.inbound(facts), peer.echo_ms(facts));
+            let report = HealthReport { inbound, echo_ms, ..own.clone() };
             out.send(id, NodeMessage::Health(Box::new(report)));
         }
 
         self.review_impairment(facts);
         self.review_blocking_disk(facts);
-        self.review_writes(facts, awaits_writes);
 
         let verdicts = self.verdicts(facts);
         if verdicts == facts.verdicts {
@@ -220,10 +218,9 @@ impl Health {
 
     fn verdicts(&mut self, facts: &Facts) -> Verdicts {
         let stuck_ms = STUCK_ELECTIONS * facts.election_ms();
+        let mut waits_since_ms = self.waiting.iter().map(|(_, ms)| ms).chain(&self.held_since_ms);
         let mut verdicts = Verdicts {
-            are_writes_stuck: self
-                .waiting
-                .is_some_and(|(_, at_ms)| facts.now_ms >= at_ms + stuck_ms),
+            are_writes_stuck: waits_since_ms.any(|since_ms| facts.now_ms >= since_ms + stuck_ms),
             impairment: self.causes.keys().next().copied(),
             blocking_disk: self.blocked.map(|(disk, _)| disk),
             ..Verdicts::default()
@@ -249,8 +246,15 @@ impl Health {
         verdicts
     }
 
-    /// Without a leader nothing advances either, but that shows by itself.
-    fn review_writes(&mut self, facts: &Facts, awaits_writes: bool) {
+    /// Call this before each tick. Without a leader nothing advances either, but that shows by itself.
+    pub fn review_writes(
+        &mut self,
+        facts: &Facts,
+        awaits_writes: bool,
+        held_since_ms: Option<u64>,
+    ) {
+        self.held_since_ms = held_since_ms;
+
         let root = facts.replica(GroupId::ROOT);
         let reached = root.handed_out();
         let is_waiting = awaits_writes
@@ -290,8 +294,13 @@ impl Health {
 
     fn own_report(&self, facts: &Facts) -> HealthReport {
         let links = self.peers.iter().map(|(id, peer)| (*id, peer.link(facts)));
-        let is_impaired = self.impairment.is_some();
-        HealthReport { links: links.collect(), is_impaired, ..self.own_waits(facts) }
+        let distant = self.peers.iter().filter(|(_, peer)| peer.is_distant(facts));
+        HealthReport {
+            links: links.collect(),
+            distant: distant.map(|(id, _)| *id).collect(),
+            is_impaired: self.impairment.is_some(),
+            ..self.own_waits(facts)
+        }
     }
 
     fn own_waits(&self, facts: &Facts) -> HealthReport {

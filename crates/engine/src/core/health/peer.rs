@@ -70,6 +70,23 @@ impl Peer {
         self.report.as_ref().filter(|_| self.silence_ms(facts) < facts.election_ms())
     }
 
+    /// Returns the peer's clock, less the time that its latest report took to arrive.
+    pub fn echo_ms(&self, facts: &Facts) -> u64 {
+        self.report
+            .as_ref()
+            .map_or(0, |report| report.sent_ms.saturating_add(self.silence_ms(facts)))
+    }
+
+    /// Returns whether a round trip to the peer takes longer than a candidate waits for its votes.
+    pub fn is_distant(&self, facts: &Facts) -> bool {
+        let Some(report) = self.current_report(facts).filter(|it| it.echo_ms > 0) else {
+            return false;
+        };
+
+        let round_trip_ms = self.heard_ms.saturating_sub(report.echo_ms);
+        round_trip_ms + facts.config.tick_ms >= facts.election_ms()
+    }
+
     /// Returns whether the messages between this member and the peer, which is `id`, fail in either direction.
     pub fn is_silent(&self, facts: &Facts, id: NodeId) -> bool {
         match self.current_report(facts) {

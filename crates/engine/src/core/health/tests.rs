@@ -30,8 +30,7 @@ impl Member {
                 let report = HealthReport { sent_ms: self.facts.now_ms, ..report.clone() };
                 self.health.on_report(&self.facts, *from, report);
             }
-            if let Some(verdicts) = self.health.tick(&self.facts, false, &mut Decisions::default())
-            {
+            if let Some(verdicts) = self.health.tick(&self.facts, &mut Decisions::default()) {
                 self.facts.verdicts = verdicts;
             }
         }
@@ -99,12 +98,24 @@ fn writes_that_the_leader_holds_back_count_as_stuck() {
 
     let mut is_stuck_after = |ms| {
         member.facts.now_ms += ms;
-        let verdicts = member.health.tick(&member.facts, true, &mut Decisions::default());
+        member.health.review_writes(&member.facts, true, None);
+        let verdicts = member.health.tick(&member.facts, &mut Decisions::default());
         verdicts.is_some_and(|it| it.are_writes_stuck)
     };
     assert!(!is_stuck_after(100));
     assert!(!is_stuck_after(2_900));
     assert!(is_stuck_after(100));
+}
+
+#[test]
+fn writes_that_a_disk_holds_back_count_as_stuck_whatever_the_log_does() {
+    let mut member = Member::new();
+    member.health.review_writes(&member.facts, false, Some(member.facts.now_ms));
+
+    member.run(2_900, NO_WAIT, &[]);
+    assert!(!member.facts.verdicts.are_writes_stuck);
+    member.run(100, NO_WAIT, &[]);
+    assert!(member.facts.verdicts.are_writes_stuck);
 }
 
 #[test]
@@ -217,6 +228,28 @@ fn an_election_needs_a_quorum_of_wals_but_not_of_stores() {
     assert!(has_quorum(&[Resource::Store], with_wal(THREE, 9_000)));
     assert!(!has_quorum(&[Resource::Wal], with_wal(THREE, 9_000)));
     assert!(!has_quorum(&[Resource::Store, Resource::Wal], with_wal(THREE, 9_000)));
+}
+
+#[test]
+fn an_election_cannot_count_on_a_distant_voter() {
+    let mut member = Member::new();
+    member.run(5_000, NO_WAIT, &[]);
+    for (peer, round_trip_ms) in [(TWO, 800), (THREE, 900)] {
+        let echo_ms = member.facts.now_ms - round_trip_ms;
+        member.health.on_report(
+            &member.facts,
+            peer,
+            HealthReport { echo_ms, ..Default::default() },
+        );
+    }
+    assert_eq!(member.health.own_report(&member.facts).distant, [THREE]);
+
+    let conf = ConfState { voters: MEMBERS.into_iter().collect(), ..ConfState::default() };
+    for (distant, has_quorum) in [(vec![], true), (vec![THREE], false)] {
+        let successor = (TWO, HealthReport { distant, ..HealthReport::default() });
+        member.run(100, NO_WAIT, &[successor, healthy(THREE)]);
+        assert_eq!(member.health.has_quorum(&member.facts, &conf, TWO, Resource::Wal), has_quorum);
+    }
 }
 
 #[test]

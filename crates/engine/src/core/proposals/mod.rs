@@ -56,6 +56,7 @@ pub struct Proposals<Q, A> {
     outgoing: Vec<Outgoing>,
     /// Groups in which requests of this member's clients are parked because of back-pressure.
     throttled: BTreeSet<GroupId>,
+    held_since_ms: Option<u64>,
     forwarded: Forwarded,
     arrivals: Arrivals,
 
@@ -87,6 +88,7 @@ impl<Q, A> Proposals<Q, A> {
             open_batches: Vec::new(),
             outgoing: Vec::new(),
             throttled: BTreeSet::new(),
+            held_since_ms: None,
             forwarded: Forwarded::default(),
             arrivals: Arrivals::default(),
             reconnected: BTreeSet::new(),
@@ -324,9 +326,38 @@ mod tests {
         let seq = write(&mut proposals, &facts, 1);
         proposals.dispatch(&facts, &root, &mut GroupQueue::default(), seq);
 
-        let deadline_ms = facts.config.request_ms();
-        assert!(proposals.next_expired(deadline_ms - 1).is_none());
-        let expired = proposals.next_expired(deadline_ms).unwrap();
+        facts.now_ms += facts.config.request_ms() - 1;
+        assert!(proposals.next_expired(&facts).is_none());
+        facts.now_ms += 1;
+        let expired = proposals.next_expired(&facts).unwrap();
         assert_eq!(timeout_error(&facts, &root, expired), Error::TooManyRequests);
+    }
+
+    #[test]
+    fn commands_that_have_waited_before_their_batch_keep_their_own_deadlines() {
+        let mut facts = facts();
+        let first_deadline_ms = facts.now_ms + facts.config.request_ms();
+        let mut proposals = Proposals::new();
+        for token in [1, 2] {
+            write(&mut proposals, &facts, token);
+            proposals.end(token);
+            facts.now_ms += 1_000;
+        }
+
+        let mut queue = GroupQueue::default();
+        let seq = write(&mut proposals, &facts, 1);
+        proposals.open_batch(ROOT, &mut queue, seq);
+        assert!(proposals.join(&queue, Token(2), b"put", 50));
+        proposals.close_batch(&mut queue);
+
+        for (token, deadline_ms) in [(1, first_deadline_ms), (2, first_deadline_ms + 1_000)] {
+            facts.now_ms = deadline_ms - 1;
+            assert!(proposals.next_expired(&facts).is_none());
+
+            facts.now_ms = deadline_ms;
+            let expired = proposals.next_expired(&facts).unwrap();
+            assert_eq!((expired.seq, expired.is_one_of_batch), (token, true));
+            proposals.end(token);
+        }
     }
 }

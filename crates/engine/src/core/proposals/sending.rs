@@ -126,6 +126,7 @@ impl<Q, A> Proposals<Q, A> {
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
         if is_client_write && facts.is_disk_behind() {
             self.throttled.insert(group.id());
+            self.held_since_ms.get_or_insert(facts.now_ms);
             queue.park(seq);
             return Route::Queued;
         }
@@ -245,6 +246,12 @@ impl<Q, A> Proposals<Q, A> {
         if self.throttled.is_empty() || facts.is_disk_behind() {
             return Vec::new();
         }
+        self.held_since_ms = None;
         std::mem::take(&mut self.throttled).into_iter().collect()
+    }
+
+    /// Returns since when this member's disks have kept every client's write waiting.
+    pub fn held_since_ms(&self) -> Option<u64> {
+        self.held_since_ms
     }
 }

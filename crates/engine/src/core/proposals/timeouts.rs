@@ -12,6 +12,8 @@ use crate::types::{Error, GroupId, NodeId};
 #[derive(Clone, Copy, Debug)]
 pub struct Expired {
     pub seq: u64,
+    /// Whether `seq` is only one command of a batch, whose others have more time.
+    pub is_one_of_batch: bool,
     pub group: GroupId,
     start_ms: u64,
     is_query: bool,
@@ -21,12 +23,12 @@ pub struct Expired {
 
 impl<Q, A> Proposals<Q, A> {
     /// Returns the next request whose deadline has passed. The caller must fail it.
-    pub fn next_expired(&mut self, now_ms: u64) -> Option<Expired> {
+    pub fn next_expired(&mut self, facts: &Facts) -> Option<Expired> {
         while let Some(&(deadline_ms, seq)) = self.deadlines.front() {
             // A proposal that has replaced a client's query keeps the query's deadline.
             let seq = self.replaced.get(&Token(seq)).copied().unwrap_or(seq);
-            let request = self.table.get(seq);
-            if request.is_some() && now_ms < deadline_ms {
+            let request = self.table.get(self.batched.get(&seq).copied().unwrap_or(seq));
+            if request.is_some() && facts.now_ms < deadline_ms {
                 break;
             }
             self.deadlines.pop_front();
@@ -39,8 +41,12 @@ impl<Q, A> Proposals<Q, A> {
                 (&request.kind, &request.stage),
                 (RequestKind::Proposal, Stage::Parked(_))
             );
+
+            // A command that has first waited as a query keeps that deadline in a later batch.
+            let is_early = deadline_ms < request.start_ms + facts.config.request_ms();
             return Some(Expired {
                 seq,
+                is_one_of_batch: is_early && request.batch.is_some(),
                 group: request.group,
                 start_ms: request.start_ms,
                 is_query: matches!(request.kind, RequestKind::Query(_)),
