@@ -7,11 +7,13 @@ use crate::plan::{MS, SECOND};
 use crate::servers::connections::authority;
 use crate::servers::retry::Client;
 use crate::servers::tasks;
+use quorate::api::diagnosis::keyspaces::Unhealthy;
 use quorate::api::diagnosis::report::{EndpointReport, merge};
 use quorate::api::diagnosis::{Diagnosis, Finding};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::api::proto::quorate::KeyspaceState;
 use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
@@ -27,6 +29,8 @@ const SLOW_SYNC_US: u64 = 50 * MS;
 const ELECTIONS_FREQUENT: u64 = 5;
 /// The default `--command-timeout`, in default election timeouts.
 const COMMAND_ELECTIONS: u64 = 5;
+/// `diagnose` asks again after this many default election timeouts, if a keyspace has no leader.
+const RECHECK_ELECTIONS: u64 = 2;
 /// The kind under which the notes about recurring delays are checked.
 const DELAY: &str = "recurring-delay";
 /// The findings about a member whose peers do not reach it.
@@ -68,14 +72,24 @@ async fn survey(run: Arc<TimedRun>, host: usize) -> EndpointReport {
     EndpointReport { endpoint, status, read, metrics, member_list, upgrade: None, keyspaces: None }
 }
 
-pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
-    let began_us = run.now_us();
+async fn survey_all(run: &Arc<TimedRun>) -> Vec<EndpointReport> {
     let surveys = Vec::from_iter(run.world.hosts().map(|it| tasks::spawn(survey(run.clone(), it))));
     let mut reports = Vec::new();
     for survey in surveys {
         reports.push(survey.await.expect("the task is not aborted"));
     }
-    let Diagnosis { problems: mut found, notes, .. } = Diagnosis::of(&merge(reports), None);
+    merge(reports)
+}
+
+pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
+    let began_us = run.now_us();
+    let mut reports = survey_all(run).await;
+    if reports.iter().any(|report| Unhealthy::of(report).has(KeyspaceState::NoLeader)) {
+        run.world.sleep_us(RECHECK_ELECTIONS * run.world.plan.election_us()).await;
+        reports = survey_all(run).await;
+    }
+
+    let Diagnosis { problems: mut found, notes, .. } = Diagnosis::of(&reports, None);
     found.retain(|it| it.kind != "even-voters" || run.world.plan.members % 2 == 1);
     run.world.recorder.note(|| format!("diagnose finds {found:?}, and notes {notes:?}"));
 
@@ -148,8 +162,13 @@ fn is_hidden(checker: &TimeChecker, lasting: &LastingFault, members: usize, now_
         checker.faults.0.iter().any(|other| other.fault != lasting.fault && stops_work(other))
     };
 
+    let is_cut = |&(from, to): &(usize, usize)| {
+        checker.faults.0.iter().any(|other| other.fault == Fault::CutLink && other.joins(from, to))
+    };
+
     match lasting.fault {
         Fault::CrashLoop => checker.faults.0.len() > 1 || members == 1,
+        Fault::LossyLink if lasting.links.iter().all(is_cut) => true,
         _ => lasting.members.iter().any(|host| is_restarted(host) || is_stopped(host)),
     }
 }

@@ -8,6 +8,7 @@ use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use quorate_engine::types::GroupId;
+use std::collections::BTreeSet;
 
 /// The ticks between the campaigns of two voters.
 const CAMPAIGN_TICKS_APART: u64 = 2;
@@ -162,6 +163,14 @@ impl TimeChecker {
         let mut stopgaps = 0;
         for lasting in self.faults.begun_by(now_us) {
             troubles += 1;
+
+            // An end of a bad link that has restarted gets the group before it has noticed that link.
+            let has_restarted = |end: &&usize| !self.has_run(**end, lasting.from_us, now_us);
+            let ends = BTreeSet::from_iter(
+                lasting.links.iter().map(|(from, _)| from).filter(has_restarted),
+            );
+            stopgaps += ends.len() as u64;
+
             if lasting.fault == Fault::CrashLoop {
                 let doublings = (lasting.gap_us / self.timing.healthy_us).max(1).ilog2();
 
@@ -247,7 +256,7 @@ impl TimeChecker {
 
         let is_sound = paths.present.iter().all(|it| paths.is_steady(*it));
         let best = Paths { standard: Standard::BestQuorum, ..paths };
-        let can_elect = self.fit_leaders(&best).into_iter().any(|it| best.can_elect(it));
+        let can_elect = self.fit_leaders(&best, &[]).into_iter().any(|it| best.can_elect(it));
 
         let lasting = self.faults.describe(now_us);
         let check = |until_us: u64, cause: &str| {

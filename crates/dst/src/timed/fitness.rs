@@ -3,10 +3,12 @@
 //! A fault gives a member's waits a lower and an upper bound. A leader must hand over only if it is
 //! clearly slower than another member wherever within those bounds the waits fall.
 
+use super::checker::Tenure;
 use super::paths::Paths;
 use super::{LastingFault, NEVER_US, TimeChecker};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
+use quorate_engine::types::GroupId;
 
 /// A member is clearly slower if it waits this many times as long as another.
 const CLEAR_FACTOR: u64 = 4;
@@ -25,13 +27,12 @@ enum Cause {
 const DISKS: [Cause; 2] = [Cause::Store, Cause::Wal];
 
 impl TimeChecker {
-    /// Returns the members that the cluster has no reason to replace as its leader.
-    pub(super) fn fit_leaders(&self, paths: &Paths<'_>) -> Vec<usize> {
+    /// Returns the members that the cluster has no reason to replace as its leader. Those that are
+    /// `waiting` take over only from a hung disk.
+    pub(super) fn fit_leaders(&self, paths: &Paths<'_>, waiting: &[usize]) -> Vec<usize> {
         let has_successor = |member: usize| {
-            paths
-                .present
-                .iter()
-                .any(|&other| other != member && self.succeeds(paths, member, other))
+            let mut others = paths.present.iter().filter(|other| **other != member);
+            others.any(|other| self.succeeds(paths, member, *other, waiting.contains(other)))
         };
         let can_lead = |member: &usize| paths.round_us(*member, false) < NEVER_US;
 
@@ -39,8 +40,28 @@ impl TimeChecker {
         candidates.filter(|member| !has_successor(*member)).collect()
     }
 
+    /// Returns the members that may still be waiting for the leadership of `group`, because they have
+    /// lost it more than once.
+    pub(super) fn waiting_members(&self, group: GroupId, now_us: u64) -> Vec<usize> {
+        let tenures = self.tenures.get(&group).into_iter().flatten();
+        let tenures = Vec::from_iter(tenures.filter(|it| it.from_us <= now_us));
+        let changes = || tenures.windows(2).filter(|pair| pair[0].term != pair[1].term);
+        let led_since_us = changes().next_back().map_or(0, |pair| pair[1].from_us);
+
+        let may_wait = |member: &usize| {
+            let is_loser = |it: &&[&Tenure]| it[0].member == *member && it[1].member != *member;
+            let losses = changes().filter(is_loser).count();
+            let wait_us = self.timing.healthy_us << losses.saturating_sub(1).min(16);
+
+            let returns_us = self.absences(*member, 0, now_us).map(|it| it.until_us);
+            let since_us = returns_us.fold(led_since_us, u64::max);
+            losses > 1 && now_us < since_us + wait_us + self.timing.election_us
+        };
+        (0..self.timing.members).filter(may_wait).collect()
+    }
+
     /// Returns whether `member` must hand over to `other`.
-    fn succeeds(&self, paths: &Paths<'_>, member: usize, other: usize) -> bool {
+    fn succeeds(&self, paths: &Paths<'_>, member: usize, other: usize, is_waiting: bool) -> bool {
         let hung_us = HUNG_ELECTIONS * self.timing.election_us;
         let may_hang = DISKS.iter().any(|disk| paths.longest_wait_us(other, *disk) >= hung_us);
         let keeps_crashing = paths.total_us(other, &[Fault::CrashLoop]) > 0;
@@ -60,7 +81,7 @@ impl TimeChecker {
         }
 
         let may_be_impaired = paths.present.iter().any(|&third| paths.may_be_slower(other, third));
-        if may_be_impaired || self.tiebreakers.contains(&other) {
+        if may_be_impaired || is_waiting || self.tiebreakers.contains(&other) {
             return false;
         }
 

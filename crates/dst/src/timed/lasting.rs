@@ -73,7 +73,7 @@ impl LastingFault {
     }
 
     /// Returns whether the fault is on the link between the two members, in either direction.
-    pub(super) fn joins(&self, one: usize, other: usize) -> bool {
+    pub fn joins(&self, one: usize, other: usize) -> bool {
         self.links.contains(&(one, other)) || self.links.contains(&(other, one))
     }
 

@@ -6,6 +6,10 @@ use super::plan::LARGE_VALUE_BYTES;
 use super::{Device, LastingFault, NEVER_US};
 use crate::faults::Fault;
 use crate::plan::{MS, Plan};
+use quorate_engine::types::GroupId;
+
+/// The ticks between the heartbeats of a named group.
+const NAMED_HEARTBEAT_TICKS: u64 = 3;
 
 /// The syncs of the checkpoint that is running, and of the one that a write may have to wait for.
 const CHECKPOINT_SYNCS: u64 = 16;
@@ -219,10 +223,14 @@ impl Paths<'_> {
         took_us.min(NEVER_US)
     }
 
-    /// Returns whether `member` always hears from `leader` within an election timeout.
-    pub fn stays_in_touch(&self, member: usize, leader: usize) -> bool {
-        let silence_us = self.timing.tick_us + self.step_us(leader) + self.hop_us(leader, member);
-        member == leader || silence_us < self.timing.election_us
+    /// Returns whether `member` always hears from the `leader` of `group` within an election timeout.
+    pub fn stays_in_touch(&self, group: GroupId, member: usize, leader: usize) -> bool {
+        let ticks = if group == GroupId::ROOT { 1 } else { NAMED_HEARTBEAT_TICKS };
+        let silence_us =
+            ticks * self.timing.tick_us + self.step_us(leader) + self.hop_us(leader, member);
+
+        // The timeout is counted in ticks, and the first can follow a message at once.
+        member == leader || silence_us + self.timing.tick_us < self.timing.election_us
     }
 
     /// Returns whether no timeout can depose `leader`.

@@ -122,24 +122,26 @@ impl TimeChecker {
         };
 
         let paths = self.paths(Standard::MembersUsed, returned_us, now_us);
-        let has_confirmed = |tenures: &Vec<Tenure>| {
+        let has_confirmed = |(group, tenures): (&GroupId, &Vec<Tenure>)| {
             tenures.iter().any(|tenure| {
                 let write_us = paths.demand_us(Demand::Write, member, tenure.member);
                 let current_us = returned_us.max(tenure.from_us + 3 * write_us);
-                let is_led =
-                    paths.is_steady(tenure.member) && paths.stays_in_touch(member, tenure.member);
+                let is_led = paths.is_steady(tenure.member)
+                    && paths.stays_in_touch(*group, member, tenure.member);
                 is_led && current_us <= now_us.min(tenure.until_us)
             })
         };
-        !self.tenures.values().all(has_confirmed)
+        !self.tenures.iter().all(has_confirmed)
     }
 
-    /// Returns whether the request was refused because its member has restarted on a hung store. Its
-    /// memory may then be too small for the writes that it must apply before it is current.
+    /// Returns whether the request was refused because its member has restarted on a hung disk.
+    /// Without a store, its memory may be too small for the writes that it must apply before it is current.
+    /// Without a WAL, it cannot tell the leader where its log ends.
     fn cannot_catch_up(&self, request: &Request) -> bool {
         let Request { member, ended_us, .. } = *request;
         let mut faults = self.faults.begun_by(ended_us);
-        let is_hung = faults.any(|it| it.fault == Fault::HungStore && it.affects(member));
+        let is_hung = faults
+            .any(|it| matches!(it.fault, Fault::HungStore | Fault::HungWal) && it.affects(member));
         let is_refused =
             matches!(&request.end, RequestEnd::Failed(error) if error.contains("catching up"));
 
@@ -165,7 +167,9 @@ impl TimeChecker {
 
         for tenure in self.tenures.get(&request.group).into_iter().flatten() {
             let leader = tenure.member;
-            if !paths.is_steady(leader) || !paths.stays_in_touch(request.member, leader) {
+            if !paths.is_steady(leader)
+                || !paths.stays_in_touch(request.group, request.member, leader)
+            {
                 continue;
             }
 
@@ -207,7 +211,7 @@ impl TimeChecker {
 
         // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
         let mut overlapping = self.tenures[&group].iter().filter(|it| began_us < it.until_us);
-        overlapping.any(|it| !paths.stays_in_touch(member, it.member))
+        overlapping.any(|it| !paths.stays_in_touch(group, member, it.member))
     }
 
     /// Returns whether such a write has in fact met a snapshot at its member.
@@ -244,7 +248,7 @@ impl TimeChecker {
     /// that, it goes on only after a timeout. Returns when that must have happened.
     fn refetched_at_us(&self, request: &Request, paths: &Paths<'_>) -> u64 {
         let mut leaders = self.tenures[&request.group].iter().map(|it| it.member);
-        if leaders.all(|leader| paths.stays_in_touch(request.member, leader)) {
+        if leaders.all(|leader| paths.stays_in_touch(request.group, request.member, leader)) {
             return 0;
         }
 
@@ -308,10 +312,11 @@ impl TimeChecker {
         }
 
         let of_leader = |leader: usize| {
-            let serves = paths.is_steady(leader) && paths.stays_in_touch(request.member, leader);
+            let serves = paths.is_steady(leader)
+                && paths.stays_in_touch(request.group, request.member, leader);
             if serves { request.bound_us(&paths, leader) } else { NEVER_US }
         };
-        let mut leaders = self.fit_leaders(&paths);
+        let mut leaders = self.fit_leaders(&paths, &self.waiting_members(request.group, from_us));
 
         // A member that has returned can lead before it must have caught up.
         let leader = self.leader_during(request.group, from_us, until_us);
@@ -361,7 +366,7 @@ impl TimeChecker {
         let is_starved =
             paths.faults.iter().any(|it| it.fault == Fault::Starved && it.affects(leader));
         let is_forwarded = member != leader;
-        let is_lost = is_forwarded && !paths.stays_in_touch(member, leader);
+        let is_lost = is_forwarded && !paths.stays_in_touch(group, member, leader);
         if is_starved || is_lost || !paths.present.contains(&member) {
             return Ok(());
         }
