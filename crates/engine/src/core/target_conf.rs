@@ -2,6 +2,7 @@
 
 use super::group_state::GroupState;
 use crate::cluster::state::ClusterState;
+use crate::types::placement::Placement;
 use crate::types::{ConfChange, ConfChangeKind, ConfState, NodeId};
 
 /// Returns the target configuration of the non-root groups that are on all members: the membership
@@ -26,9 +27,15 @@ pub fn change_due(cluster: &ClusterState, group: &GroupState) -> Option<ConfChan
 /// Returns whether a group's configuration has yet to reach its target.
 pub fn is_changing(cluster: &ClusterState, group: &GroupState) -> bool {
     match cluster.catalogue.placement(group.id()) {
-        Some(placement) => placement.is_moving(),
+        Some(placement) => needs_move(placement, &group.conf),
         None => change_due(cluster, group).is_some(),
     }
+}
+
+/// Returns whether the leader of a placed group has work to do. If a move to fewer members is called off,
+/// the placement looks settled although some of its voters may already be learners.
+pub fn needs_move(placement: &Placement, conf: &ConfState) -> bool {
+    placement.is_moving() || !conf.voters.iter().eq(&placement.target)
 }
 
 /// Returns the change that turns `conf` into `wanted`, or `None` if no change is needed or possible

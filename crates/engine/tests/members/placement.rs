@@ -75,6 +75,27 @@ fn leadership_is_not_transferred_to_a_member_without_a_replica() {
 }
 
 #[test]
+fn a_move_to_fewer_members_that_is_called_off_gives_the_votes_back() {
+    let mut cluster = Cluster::settled(3, 1, |_| {});
+    let (id, all) = (create(&mut cluster, 3), cluster.ids());
+    let leader = cluster.leader(GROUP).unwrap();
+    let voters = |it: &Cluster| it.member(leader).core.status(GROUP).unwrap().conf.voters;
+
+    let pins = Members::from([leader]);
+    propose(&mut cluster, id, PlaceCommand::Want { group: GROUP, copies: 1, pins });
+    cluster.run_until("the demotions", 30_000, |it| voters(it) == [leader]);
+
+    let (pins, moves) = (Members::from_iter(all.clone()), placement(&cluster, id).moves);
+    let (target, reason) = (pins.clone(), Reason::Pinned);
+    propose(&mut cluster, id, PlaceCommand::Move { group: GROUP, moves, target, reason });
+    assert!(!placement(&cluster, id).is_moving());
+    propose(&mut cluster, id, PlaceCommand::Want { group: GROUP, copies: 3, pins });
+
+    cluster.run_until("the promotions", 30_000, |it| voters(it) == all);
+    assert_eq!(placement(&cluster, id).moves, moves + 1);
+}
+
+#[test]
 fn a_group_gets_its_preferred_leader_after_a_move_even_if_it_may_quiesce_at_once() {
     let mut cluster = Cluster::settled(3, 1, |config| {
         (config.core.quiescence.after_ticks, config.core.healthy_ms) = (0, 100);

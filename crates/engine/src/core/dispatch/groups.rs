@@ -181,7 +181,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn lead_move(&mut self, group: GroupId, placement: &Placement) {
-        if !placement.is_moving() {
+        if !target_conf::needs_move(placement, &self.state(group).conf) {
             if self.moves.forget(group) {
                 self.leadership.transfers.queue_reviews([group]);
             }
