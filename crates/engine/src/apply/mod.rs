@@ -495,7 +495,7 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         result: Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
-        if group == GroupId::ROOT && self.root.members.len() == 1 {
+        if group == GroupId::ROOT && self.root.is_only_member(self.store.identity().node) {
             result.map(Some)
         } else {
             self.unless_damaged(result)

@@ -53,7 +53,8 @@ impl Recovery {
     pub(super) fn check_repairable(&self) -> Result<(), BootError> {
         let root = &self.root;
         let applied = self.log(GroupId::ROOT).map_or(LogIndex::ZERO, |(applied, ..)| applied);
-        if root.members.len() != 1 || self.wal.has_conf_change_after(GroupId::ROOT, applied) {
+        let is_alone = root.is_only_member(self.wal.identity().node);
+        if !is_alone || self.wal.has_conf_change_after(GroupId::ROOT, applied) {
             return Ok(());
         }
 

@@ -375,6 +375,11 @@ impl ClusterState {
         })
     }
 
+    /// Returns whether `node` has no peer. One that was removed from a pair still has, and that peer may need it.
+    pub(crate) fn is_only_member(&self, node: NodeId) -> bool {
+        self.members.keys().eq([&node])
+    }
+
     /// Returns whether the learner `id` is to be promoted once it has caught up. Only the tree
     /// records this, because a released struct cannot gain a field.
     pub(crate) fn awaits_promotion(tree: &Tree, id: NodeId) -> Result<bool, StorageError> {
