@@ -300,6 +300,13 @@ impl HashCheck {
         self.peers.others.get(&member).is_some_and(|it| !it.is_empty() && it.newest.0 >= index)
     }
 
+    /// Like `HashHistory::compare`, but a follower may be some batches behind.
+    fn compare_with(&self, other: &HashHistory) -> Option<(LogIndex, bool)> {
+        let (index, others_hash) = other.newest;
+        let batch = self.batches.iter().rfind(|(at, _)| *at == index && !other.is_empty());
+        batch.map(|(_, hash)| (index, *hash == others_hash)).or_else(|| self.history.compare(other))
+    }
+
     /// Compares `member`'s replica with this leader's, at `since` or later.
     pub fn standing(&self, facts: &Facts, member: NodeId, since: LogIndex) -> Standing {
         if member == facts.node() || self.current.1 == 0 {
@@ -307,9 +314,7 @@ impl HashCheck {
         }
         let Some(other) = self.peers.others.get(&member) else { return Standing::Unknown };
 
-        let batch = self.batches.iter().rfind(|(index, _)| *index == other.newest.0);
-        let compared = batch.map(|&(index, hash)| (index, hash == other.newest.1));
-        match compared.or_else(|| self.history.compare(other)) {
+        match self.compare_with(other) {
             _ if other.is_empty() => Standing::Empty,
             // A state can have no hash at first, and one later.
             _ if other.newest.1 == 0 && other.newest.0 >= since => Standing::Matches,
@@ -377,9 +382,9 @@ impl HashCheck {
         since: LogIndex,
     ) -> bool {
         let matches = |id: NodeId| {
-            let other = self.peers.others.get(&id);
+            let compared = self.peers.others.get(&id).and_then(|other| self.compare_with(other));
             id == facts.node()
-                || other.is_some_and(|other| self.history.matches_since(other, since))
+                || compared.is_some_and(|(index, is_equal)| is_equal && index >= since)
         };
         let voters = &group.conf.voters;
 
@@ -497,8 +502,21 @@ fn report_gap_ms(facts: &Facts) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::testing::{MEMBERS, facts, root_led_by};
 
     const ME: NodeId = NodeId(1);
+
+    #[test]
+    fn a_new_leader_that_has_matched_is_not_in_doubt_again_after_a_write() {
+        let (facts, group) = (facts(), root_led_by(MEMBERS[0]));
+        let mut check = HashCheck::new(LogIndex::ZERO);
+        check.on_applied(LogIndex(24), 7, Vec::new());
+        assert!(check.is_in_doubt(&facts, &group));
+
+        check.on_report(MEMBERS[1], vec![(LogIndex(24), 7)]);
+        check.on_applied(LogIndex(25), 8, Vec::new());
+        assert!(!check.is_in_doubt(&facts, &group));
+    }
 
     fn history(pairs: &[(u64, u64)]) -> HashHistory {
         let mut history = HashHistory::default();
