@@ -97,10 +97,9 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
-        // The driver reports a sync only once it has ended.
         if !self.disk.is_full() {
             let running_ms = u64::from(self.facts.host.sync_ticks()) * self.facts.config.tick_ms;
-            self.health.on_delay(&self.facts, Resource::Wal, running_ms);
+            self.health.on_sync_running(&self.facts, running_ms);
         }
 
         let awaits_writes = self.proposals.awaited_groups().any(|group| group == GroupId::ROOT);
@@ -190,7 +189,11 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn on_candidacy(&mut self, from: NodeId, candidacy: Candidacy) {
-        self.leadership.candidacies.on_candidacy(self.facts.now_ms, from, candidacy);
+        // A member that was frozen meanwhile has not noticed the absence.
+        if self.leadership.candidacies.on_candidacy(self.facts.now_ms, from, candidacy) {
+            self.facts.peers.on_return(from, self.facts.now_ms);
+        }
+
         if !candidacy.is_stopping {
             return;
         }

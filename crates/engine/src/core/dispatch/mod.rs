@@ -35,6 +35,7 @@ use crate::effects::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use crate::extension::{ConfigOf, CoreHooks, JobOf};
 use crate::multiraft::output::BatchId;
 use crate::types::GroupId;
+use crate::types::health::Resource;
 use crate::types::version::ClusterVersion;
 use quorate_raft::Input;
 use quorate_storage::wal::DamagedEntry;
@@ -181,6 +182,7 @@ impl<M: StateMachine> Core<M> {
             Action::RetainLogs { ms, bytes } => self.trimmer.set_retention(ms, bytes),
             Action::SetLeaderPriority(priority) => self.set_priority(priority),
             Action::LimitWaitingWrites(bytes) => self.facts.config.waiting_bytes_max = bytes,
+            Action::Delayed { by: Resource::Wal, ms } => self.health.on_synced(&self.facts, ms),
             Action::Delayed { by, ms } => self.health.on_delay(&self.facts, by, ms),
             Action::HandOver => self.hand_over(),
             Action::Stop => self.stop(),

@@ -48,10 +48,16 @@ pub fn waits_longer(
         own.repeated_ms >= threshold_ms && own.repeated_ms / CLEAR_FACTOR >= other.worst_ms
     };
 
+    // A starved member notices late that an operation has ended.
+    let on_disk = |delays: Delays| Delays {
+        repeated_ms: delays.repeated_ms.saturating_sub(own.cpu.repeated_ms),
+        ..delays
+    };
+
     match resource {
         Resource::Cpu => exceeds(own.cpu, other.cpu),
-        Resource::Store => exceeds(own.store, other.store),
-        Resource::Wal => exceeds(own.wal, other.wal),
+        Resource::Store => exceeds(on_disk(own.store), other.store),
+        Resource::Wal => exceeds(on_disk(own.wal), other.wal),
         // The link between the two says nothing about which is at fault. Their links to a third do.
         Resource::Links => own.links.iter().any(|(third, delays)| {
             other.links.iter().any(|(id, others)| id == third && exceeds(*delays, *others))

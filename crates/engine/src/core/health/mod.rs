@@ -42,6 +42,8 @@ pub struct Health {
     cpu: Window,
     store: Window,
     wal: Window,
+    /// For how long the WAL's sync had been running at the latest tick, counted in ticks.
+    running_sync_ms: u64,
     peers: BTreeMap<NodeId, Peer>,
     impairment: Option<Impairment>,
     /// The recent causes of the impairment, and when each was last confirmed. The operator is told the most
@@ -157,6 +159,18 @@ impl Health {
             // The peers' reports measure those.
             Resource::Links => {}
         }
+    }
+
+    /// Call this on each tick, because the driver reports a sync only once it has ended.
+    pub fn on_sync_running(&mut self, facts: &Facts, ms: u64) {
+        self.running_sync_ms = ms;
+        self.on_delay(facts, Resource::Wal, ms);
+    }
+
+    /// Time without ticks is not the disk's fault, because the whole process has stood still.
+    pub fn on_synced(&mut self, facts: &Facts, ms: u64) {
+        let ticked_ms = self.running_sync_ms + 2 * facts.config.tick_ms;
+        self.on_delay(facts, Resource::Wal, ms.min(ticked_ms));
     }
 
     pub fn on_report(&mut self, facts: &Facts, from: NodeId, report: HealthReport) {

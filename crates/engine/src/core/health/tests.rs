@@ -129,6 +129,16 @@ fn a_member_whose_disk_has_just_hung_is_not_faster() {
 }
 
 #[test]
+fn a_pause_of_the_process_during_a_sync_is_no_hung_disk() {
+    for (ticked_ms, is_hung) in [(100, false), (2_900, true)] {
+        let Member { mut health, facts } = Member::new();
+        health.on_sync_running(&facts, ticked_ms);
+        health.on_synced(&facts, 3_000);
+        assert_eq!(comparison::has_hung(&facts, &health.own_waits(&facts)), is_hung);
+    }
+}
+
+#[test]
 fn a_single_stall_is_no_impairment() {
     let mut member = Member::new();
     member.run(500, (Resource::Cpu, 400), &[healthy(TWO), healthy(THREE)]);
@@ -156,6 +166,16 @@ fn a_slow_disk_is_less_harmful_than_a_lack_of_cpu() {
 
     assert_eq!(slower_by(&facts, &starved, &slow_disk), Some(Resource::Cpu));
     assert_eq!(slower_by(&facts, &slow_disk, &starved), None);
+}
+
+#[test]
+fn a_disk_is_not_blamed_for_a_lack_of_cpu() {
+    let was_frozen =
+        HealthReport { cpu: Delays { repeated_ms: 0, worst_ms: 3_000 }, ..Default::default() };
+    for (wal_ms, cause) in [(310, None), (900, Some(Resource::Wal))] {
+        let starved = HealthReport { cpu: waits(300), wal: waits(wal_ms), ..Default::default() };
+        assert_eq!(slower_by(&facts(), &starved, &was_frozen), cause);
+    }
 }
 
 #[test]

@@ -133,13 +133,14 @@ impl Candidacies {
         }
     }
 
-    pub fn on_candidacy(&mut self, now_ms: u64, from: NodeId, candidacy: Candidacy) {
+    /// Returns whether the peer has restarted since its last announcement.
+    pub fn on_candidacy(&mut self, now_ms: u64, from: NodeId, candidacy: Candidacy) -> bool {
         if let Some(known) = self.processes.get_mut(&from)
             && known.candidacy.process == candidacy.process
         {
             known.candidacy = candidacy;
             known.announced_ms = now_ms;
-            return;
+            return false;
         }
 
         let process = Process {
@@ -150,7 +151,7 @@ impl Candidacies {
             doubt_ms: 0,
             doubt_until_ms: 0,
         };
-        self.processes.insert(from, process);
+        self.processes.insert(from, process).is_some()
     }
 
     pub fn on_connected(
@@ -237,6 +238,14 @@ mod tests {
         assert_eq!(candidacies.take_lost(&facts), []);
         facts.now_ms = 600;
         assert_eq!(candidacies.take_lost(&facts), [PEER]);
+    }
+
+    #[test]
+    fn a_restart_is_reported_once() {
+        let mut candidacies = Candidacies::default();
+        let announce =
+            |process| candidacies.on_candidacy(0, PEER, Candidacy { process, ..CANDIDACY });
+        assert_eq!([1, 1, 2, 2].map(announce), [false, false, true, false]);
     }
 
     #[test]
