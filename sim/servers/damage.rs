@@ -54,7 +54,9 @@ pub async fn inject(world: &Arc<World>, host: usize, fault: Fault, seed: u64) {
         let mut segments = disk.files();
         segments.retain(|path| path.starts_with(WAL_DIR) && !path.ends_with("history"));
         let path = &segments[rng.below(segments.len() as u64) as usize];
-        let is_mirrored = disk.contents(path).is_some_and(|it| it.get(WAL_FORMAT_AT) == Some(&2));
+        let format = disk.contents(path).and_then(|it| it.get(WAL_FORMAT_AT).copied());
+        let is_mirrored = format >= Some(2);
+        world.with(host, |machine| machine.may_lose_wal_tail |= format == Some(1));
         damage_file(&disk, path, SECTOR_BYTES, fault, &mut rng);
         is_mirrored
     };
@@ -160,7 +162,9 @@ fn lost_members(world: &World) -> Vec<NodeId> {
     let refuses = |machine: &Machine| {
         matches!(machine.condition, Condition::Lost | Condition::Leaving)
             && machine.process.is_none()
-            && machine.end.as_ref().is_some_and(|(_, reason)| reason.starts_with("Refused"))
+            && machine.end.as_ref().is_some_and(|(_, reason)| {
+                reason.starts_with("Refused") || reason.contains("OlderCopy")
+            })
     };
     world
         .hosts()

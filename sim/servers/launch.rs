@@ -117,6 +117,14 @@ impl World {
                 self.recorder.check(damage::check_refusal(host, text));
                 true
             }
+            (End::Member(ExitReason::OlderCopy { .. }), Role::Member) => {
+                self.with(host, |machine| {
+                    if machine.may_lose_wal_tail && condition == Condition::Damaged {
+                        machine.condition = Condition::Lost;
+                    }
+                    machine.may_lose_wal_tail
+                })
+            }
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
             (End::Member(ExitReason::Storage(_)), _) | (End::Refused(_), Role::Member) => {
                 if let Some(fault) = armed_disk_fault {

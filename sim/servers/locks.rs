@@ -35,6 +35,7 @@ use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::types::version::ClusterVersion;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tonic::{Response, Status};
@@ -210,6 +211,7 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
 
             let grant = LeaseGrantRequest { id: 0, ttl: 3_600 };
             let lease = LeaseClient::new(channel()).lease_grant(grant).await?.into_inner().id;
+            let terms_before = terms_without_resending(world, keyspace);
             let mut impatient = LockClient::new(channel());
             let cancelled = impatient.lock(v3lockpb::LockRequest { lease, ..request.clone() });
             race(cancelled, world.sleep_us(client.draw(64 * MS) >> client.draw(6))).await;
@@ -221,6 +223,10 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
             let waiting = tasks::spawn(async move { waiter.lock(request).await });
             world.sleep_us(client.draw(SECOND)).await;
             LockClient::new(channel()).unlock(v3lockpb::UnlockRequest { key: held.key }).await?;
+
+            if terms_without_resending(world, keyspace) != terms_before {
+                return Err(Status::aborted("the cancelled call's deletion may have been lost"));
+            }
             waiting.await.expect("the task is never aborted")
         };
         if let Ok(locked) = pass.await {
@@ -229,6 +235,13 @@ pub async fn hand_over(world: &Arc<World>, keyspace: &Keyspace) -> Checked {
         }
         world.sleep_us(world.plan.tick_us).await;
     }
+}
+
+/// Returns the keyspace's term at each member whose cluster version is too old to resend a write.
+fn terms_without_resending(world: &World, keyspace: &Keyspace) -> Vec<u64> {
+    let nodes = world.hosts().filter_map(|host| world.node(host));
+    let old = nodes.filter(|node| node.cluster_state().version < ClusterVersion::V4);
+    old.filter_map(|node| Some(node.of_group(keyspace.group)?.raft_term())).collect()
 }
 
 /// Returns the oldest key of the lock or election `name` at `revision`.

@@ -102,12 +102,14 @@ pub enum Condition {
     Joining,
     /// The disk is damaged, so the member may refuse to start.
     Damaged,
-    /// The member has refused to start because of damage, and must be replaced.
+    /// The member has refused to run because of damage, and must be replaced.
     Lost,
 }
 
 pub struct Machine {
     pub condition: Condition,
+    /// Whether a segment without mirrors has been damaged. That can look like a torn write.
+    pub may_lose_wal_tail: bool,
     /// The ID of the last member of this cluster that ran on the machine.
     pub member: Option<NodeId>,
     /// The role of that member.
@@ -168,6 +170,7 @@ impl World {
     pub fn new(plan: Plan, recorder: Arc<Recorder>, log_counts: Arc<LogCounts>) -> Arc<World> {
         let machine = |host: usize| Machine {
             condition: Condition::Normal,
+            may_lose_wal_tail: false,
             member: None,
             member_role: Role::Member,
             disk: MemDisk::new(plan.seed ^ (host as u64 + 1) << 32),

@@ -588,9 +588,13 @@ pub(crate) impl World {
     fn watchers_catch_up(&mut self) -> Checked {
         let all = |world: &mut World| {
             let (groups, history) = (world.groups(), &world.app.history);
-            // Watchers of a destroyed group receive nothing more.
+            let lingers = |m: &usize| world.is_removed(*m) && world.slots[*m].live.is_some();
+            let lingering = Vec::from_iter((0..world.slots.len()).filter(lingers));
+
+            // Watchers of a destroyed group, or at a removed member, receive nothing more.
+            let watchers = world.app.watching.watchers.iter_mut();
             let mut living =
-                world.app.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
+                watchers.filter(|w| groups.contains(&w.group) && !lingering.contains(&w.member));
             living.all(|w| w.is_current(history.model(w.group))) && !is_corrupted("watch-stalled")
         };
         let count = |it: WatchCounts| (it.events, it.compacted);

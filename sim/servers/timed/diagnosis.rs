@@ -166,8 +166,13 @@ fn is_hidden(checker: &TimeChecker, lasting: &LastingFault, members: usize, now_
         checker.faults.0.iter().any(|other| other.fault == Fault::CutLink && other.joins(from, to))
     };
 
+    let has_seen_two_crashes = |host: usize| {
+        let since_us = now_us.saturating_sub(2 * (lasting.gap_us + lasting.delay_us));
+        !lasting.affects(host) && checker.has_run(host, since_us, now_us)
+    };
+
     match lasting.fault {
-        Fault::CrashLoop => checker.faults.0.len() > 1 || members == 1,
+        Fault::CrashLoop => checker.faults.0.len() > 1 || !(0..members).any(has_seen_two_crashes),
         Fault::LossyLink if lasting.links.iter().all(is_cut) => true,
         _ => lasting.members.iter().any(|host| is_restarted(host) || is_stopped(host)),
     }
@@ -190,7 +195,14 @@ fn check_named(found: &[Finding], lasting: &LastingFault) -> Checked {
         (_, Some(Device::Wal)) => (&["slow-fsync"], "its WAL"),
         (_, Some(Device::Store)) => (&[], "its store"),
     };
-    let has_cause = |it: &Finding| kinds.contains(&it.kind) || it.problem.contains(words);
+
+    // Without a quorum nobody can log in, and only the remedy says what a member probably lacks.
+    let is_locked_out = |it: &Finding| it.kind == "not-serving" && it.remedy.contains("peer URLs");
+    let has_cause = |it: &Finding| {
+        kinds.contains(&it.kind)
+            || it.problem.contains(words)
+            || kinds == UNCONNECTED && is_locked_out(it)
+    };
     let is_about = |it: &Finding| lasting.members.iter().any(|host| names(it, *host));
 
     ensure!(

@@ -1,6 +1,7 @@
 //! Checks why, how often and how fast each group changes its leader.
 
 use super::checker::{Away, Tenure};
+use super::fitness::HUNG_ELECTIONS;
 use super::paths::{Paths, Standard};
 use super::requests::FORMING_ELECTIONS;
 use super::{Absence, Demand, NEVER_US, TimeChecker, millis};
@@ -146,12 +147,13 @@ impl TimeChecker {
         terms.len() as u64
     }
 
-    /// Returns whether each other member is a tiebreaker, or has a hung disk.
+    /// Returns whether each other member is a tiebreaker, or has a disk that counts as hung at times.
     fn is_only_one_fit(&self, member: usize, now_us: u64) -> bool {
+        let hung_us = HUNG_ELECTIONS * self.timing.election_us;
         let is_unfit = |other: usize| {
             let mut faults = self.faults.begun_by(now_us).filter(|it| it.affects(other));
             self.tiebreakers.contains(&other)
-                || faults.any(|it| matches!(it.fault, Fault::HungStore | Fault::HungWal))
+                || faults.any(|it| it.device().is_some() && it.delay_us >= hung_us)
         };
         (0..self.timing.members).filter(|other| *other != member).all(is_unfit)
     }

@@ -13,7 +13,7 @@ use quorate_engine::types::GroupId;
 /// A member is clearly slower if it waits this many times as long as another.
 const CLEAR_FACTOR: u64 = 4;
 /// A disk counts as hung after this many election timeouts.
-const HUNG_ELECTIONS: u64 = 2;
+pub(super) const HUNG_ELECTIONS: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
@@ -158,6 +158,12 @@ impl Paths<'_> {
         };
         match cause {
             Cause::Cpu => self.step_us(member),
+            // A silence of three ticks counts as the worst delay for as long as it lasts.
+            Cause::Link(third)
+                if self.total_us(third, &[Fault::Starved]) >= 2 * self.timing.tick_us =>
+            {
+                NEVER_US
+            }
             Cause::Link(third) => self.hop_us(member, third).max(self.hop_us(third, member)),
             Cause::Store => disk_us(&[Fault::SlowStore, Fault::StutteringStore, Fault::HungStore]),
             Cause::Wal => disk_us(&[Fault::SlowWal, Fault::StutteringWal, Fault::HungWal]),

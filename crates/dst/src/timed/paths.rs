@@ -139,7 +139,9 @@ impl Paths<'_> {
 
     /// Returns how long a write can wait for memory, which only a checkpoint frees.
     fn checkpoint_us(&self, member: usize) -> u64 {
-        let wait_us = CHECKPOINT_SYNCS * self.disk_delay_us(member, Device::Store);
+        // A starved process also waits for the CPU after each sync, but only large writes outrun that.
+        let stall_us = if self.timing.has_large_writes { self.cpu_us(member) / 2 } else { 0 };
+        let wait_us = CHECKPOINT_SYNCS * (self.disk_delay_us(member, Device::Store) + stall_us);
 
         // A checkpoint is written only once the WAL has its entries.
         let wal_us = self.disk_delay_us(member, Device::Wal);

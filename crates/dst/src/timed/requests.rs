@@ -142,8 +142,10 @@ impl TimeChecker {
         let mut faults = self.faults.begun_by(ended_us);
         let is_hung = faults
             .any(|it| matches!(it.fault, Fault::HungStore | Fault::HungWal) && it.affects(member));
-        let is_refused =
-            matches!(&request.end, RequestEnd::Failed(error) if error.contains("catching up"));
+
+        // The member may also crash again while the request waits for it to catch up.
+        let RequestEnd::Failed(error) = &request.end else { return false };
+        let is_refused = error.contains("catching up") || !self.has_run(member, ended_us, ended_us);
 
         is_hung && is_refused && self.may_be_catching_up(member, ended_us)
     }
@@ -210,7 +212,11 @@ impl TimeChecker {
         }
 
         // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
-        let mut overlapping = self.tenures[&group].iter().filter(|it| began_us < it.until_us);
+        let has_met_snapshot = self.snapshots_met(request).next().is_some();
+        let lead_us =
+            if has_met_snapshot { SNAPSHOT_ELECTIONS * self.timing.election_us } else { 0 };
+        let since_us = began_us.saturating_sub(lead_us);
+        let mut overlapping = self.tenures[&group].iter().filter(|it| since_us < it.until_us);
         overlapping.any(|it| !paths.stays_in_touch(group, member, it.member))
     }
 
@@ -319,16 +325,16 @@ impl TimeChecker {
         let mut leaders = self.fit_leaders(&paths, &self.waiting_members(request.group, from_us));
 
         // A member that has returned can lead before it must have caught up.
-        let leader = self.leader_during(request.group, from_us, until_us);
+        let tenures = || self.tenures.get(&request.group).into_iter().flatten();
+        let met = tenures().filter(|it| it.from_us <= until_us && from_us < it.until_us);
         let is_early = |leader: &usize| {
             self.absences(*leader, from_us, until_us).any(|away| away.has_returned)
         };
-        leaders.extend(leader.filter(is_early));
+        leaders.extend(met.map(|it| it.member).filter(is_early));
         let bound_us = leaders.into_iter().map(of_leader).max().unwrap_or(NEVER_US);
 
         // A request that meets a transfer or an election is checked once the new leader has settled.
-        let tenures = self.tenures.get(&request.group).into_iter().flatten();
-        let latest = tenures.filter(|it| it.from_us <= until_us).max_by_key(|it| it.from_us);
+        let latest = tenures().filter(|it| it.from_us <= until_us).max_by_key(|it| it.from_us);
         let settled_us = latest.map_or(0, |tenure| {
             // Even a read waits for the leader's first entry, which may be behind another write.
             let write_us = paths.demand_us(Demand::Write, request.member, tenure.member);

@@ -373,6 +373,12 @@ impl<A: Application> World<A> {
         if m < self.plan.members && is_new && !config.hold {
             self.chaos.upgrades.permit(m, config.supported);
         }
+
+        // A restore writes the newest format. A torn meta page hides that until the next checkpoint.
+        if is_new && self.plan.on(Fault::Inherited) {
+            let restored = self.live(m).applier().prepared_version();
+            self.chaos.upgrades.permit(m, restored);
+        }
     }
 
     /// Called when member `m` has prepared its data directory for `version`, which makes a
