@@ -132,11 +132,13 @@ impl<R: PartialEq> Reads<R> {
         std::mem::replace(&mut self.confirmed, later).into_values().flatten().collect()
     }
 
-    /// Abandons the rounds in flight after a leader change, and returns their reads.
+    /// Abandons the rounds in flight after a leader change, and returns their reads. It adds all of the
+    /// extension's, which are of no use now, and would wait for as long as this member applies nothing.
     pub fn leader_changed(&mut self) -> Vec<Waiting<R>> {
         self.not_before_ms = 0;
         let rounds = std::mem::take(&mut self.rounds);
-        rounds.into_values().flatten().collect()
+        let of_extension = self.take_if(|waiting| matches!(waiting.reader, Reader::Extension(_)));
+        rounds.into_values().flatten().chain(of_extension).collect()
     }
 
     /// Removes and returns the reads that are past their deadline.
@@ -227,6 +229,19 @@ mod tests {
         assert!(!reads.issue(700, 14) && reads.issue(1100, 14));
         assert_eq!(reads.tick(7000), [waiting(4, 7000)]);
         assert!(reads.is_empty());
+    }
+
+    #[test]
+    fn a_change_of_leader_ends_an_extensions_read_that_waits_to_be_applied() {
+        let renewal = || Waiting { reader: Reader::Extension(()), ..waiting(0, 7000) };
+        let mut reads = Reads::default();
+        reads.push(waiting(1, 7000));
+        reads.push(renewal());
+        assert!(reads.issue(0, 10));
+        reads.ready(10, LogIndex(5));
+
+        assert_eq!(reads.leader_changed(), [renewal()]);
+        assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000)]);
     }
 
     #[test]
