@@ -164,10 +164,6 @@ impl Candidacies {
         self.announce(facts, own, out);
         out.send_if_supported(facts, peer, NodeMessage::Candidacy(own));
 
-        // The peer may have been rolled back.
-        if !facts.may_send(peer, &NodeMessage::Candidacy(own)) {
-            self.processes.remove(&peer);
-        }
         let Some(process) = self.processes.get_mut(&peer) else { return };
         process.is_lost = false;
 
@@ -192,10 +188,20 @@ impl Candidacies {
         is_news
     }
 
+    /// A peer that was rolled back announces nothing. The last announcement of its earlier process can
+    /// arrive after the new one's handshake.
+    fn forget_outdated(&mut self, facts: &Facts) {
+        self.processes.retain(|id, process| {
+            let announces = facts.may_send(*id, &NodeMessage::Candidacy(process.candidacy));
+            let is_rolled_back = facts.is_connected(*id) && !announces;
+            !is_rolled_back && !facts.cluster.removed.contains(id)
+        });
+    }
+
     /// Returns the peers whose connections have only now been closed for long enough.
     pub fn take_lost(&mut self, facts: &Facts) -> Vec<NodeId> {
         let now_ms = facts.now_ms;
-        self.processes.retain(|id, _| !facts.cluster.removed.contains(id));
+        self.forget_outdated(facts);
         let doubts = self.processes.values().map(|process| process.current_doubt_ms(now_ms));
         let doubt_ms = doubts.max().unwrap_or(0);
 
@@ -219,6 +225,7 @@ impl Candidacies {
 mod tests {
     use super::*;
     use crate::core::testing::facts;
+    use crate::types::version::ClusterVersion;
 
     const PEER: NodeId = NodeId(2);
     const CANDIDACY: Candidacy = Candidacy { process: 9, priority: 50, is_stopping: false };
@@ -238,6 +245,19 @@ mod tests {
         assert_eq!(candidacies.take_lost(&facts), []);
         facts.now_ms = 600;
         assert_eq!(candidacies.take_lost(&facts), [PEER]);
+    }
+
+    #[test]
+    fn a_late_announcement_does_not_outlast_a_rollback() {
+        let mut facts = facts();
+        facts.peers.set_connected(PEER, true, 0);
+        facts.peers.set_supported_version(PEER, ClusterVersion::V1);
+
+        let mut candidacies = Candidacies::default();
+        candidacies.on_candidacy(0, PEER, Candidacy { priority: 0, ..CANDIDACY });
+        candidacies.take_lost(&facts);
+        let rank = candidacies.rank(&facts, GroupId::ROOT, PEER);
+        assert_eq!(rank, Rank::Priority(LEADER_PRIORITY_DEFAULT));
     }
 
     #[test]
