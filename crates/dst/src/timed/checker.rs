@@ -147,8 +147,11 @@ impl TimeChecker {
         let lossy = self.faults.begun_by(now_us).filter(|it| it.fault == Fault::LossyLink);
         let transfer_us: u64 = lossy.map(|it| TRANSFER_HOPS * it.delay_us).sum();
 
-        // A frozen member gets every message late. While that is remembered, no link to it is clearly better.
-        if let Some(thawed_us) = self.thawed_us.filter(|it| transfer_us > 0 && *it <= now_us) {
+        // A frozen member gets the CPU and every message late. While that is remembered, it is not clearly
+        // better in either.
+        let is_starved = self.faults.begun_by(now_us).any(|it| it.fault == Fault::Starved);
+        let is_compared = is_starved || transfer_us > 0;
+        if let Some(thawed_us) = self.thawed_us.filter(|it| is_compared && *it <= now_us) {
             let forgotten_us = thawed_us + WINDOW_ELECTIONS * self.timing.election_us;
             noticed_us = noticed_us.max(forgotten_us + self.timing.election_us);
         }
@@ -250,8 +253,12 @@ impl TimeChecker {
     fn end_absences(&mut self, now_us: u64, member: usize, ends: impl Fn(Absence) -> bool) {
         // A heartbeat finds the follower, an append finds the end of its log, and the next one fills it.
         let needed_at = |at_us| {
-            let write_us = self.longest_us(at_us, Demand::Write, member);
-            self.timing.redial_us + self.timing.tick_us + 3 * write_us
+            let round_us = match self.longest_us(at_us, Demand::Write, member) {
+                // A member with a hung store completes no write, but still acknowledges entries.
+                0 => self.longest_us(at_us, Demand::Renewal, member),
+                write_us => write_us,
+            };
+            self.timing.redial_us + self.timing.tick_us + 3 * round_us
         };
 
         // A fault that begins meanwhile slows that down too.

@@ -20,6 +20,8 @@ const HISTORY_SYNCS: u64 = 2;
 /// longer is overloaded, and its backlog has no bound.
 const FILLING_ELECTIONS: u64 = 3;
 
+/// The time after which a member asks for a read index again.
+const READ_RETRY_US: u64 = 500 * MS;
 /// The interval at which a leader looks for expired leases.
 const EXPIRY_SCAN_US: u64 = 500 * MS;
 
@@ -211,7 +213,12 @@ impl Paths<'_> {
                     + self.round_us(leader, true)
                     + self.event_us(member, leader)
             }
-            Demand::Read => to_leader_us + confirmation_us + self.event_us(member, leader),
+            Demand::Read => {
+                // Far from the leader, so many rounds can be under way that only a retry begins another.
+                let round_trip_us = self.hop_us(member, leader) + self.hop_us(leader, member);
+                let turn_us = if round_trip_us > READ_RETRY_US { READ_RETRY_US } else { 0 };
+                turn_us + to_leader_us + confirmation_us + self.event_us(member, leader)
+            }
             Demand::Renewal => {
                 let applied_us = self.event_us(leader, leader);
                 to_leader_us + confirmation_us + applied_us + self.hop_us(leader, member)

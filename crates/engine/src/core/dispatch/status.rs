@@ -189,7 +189,7 @@ impl<M: StateMachine> Core<M> {
         self.fetches.contains(group)
     }
 
-    /// Returns whether this member will hand the group over as soon as a voter is ready for that.
+    /// Returns whether this member may hand the group over, once it is that group's turn and a voter is ready.
     #[cfg(any(test, feature = "inside"))]
     #[doc(hidden)]
     pub fn awaits_successor(&self, group: GroupId) -> bool {

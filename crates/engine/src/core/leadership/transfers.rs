@@ -136,7 +136,7 @@ impl Transfers {
 
     #[cfg(any(test, feature = "inside"))]
     pub fn is_waiting(&self, group: GroupId) -> bool {
-        self.waiting.contains_key(&group)
+        self.waiting.contains_key(&group) || self.to_review.contains(&group)
     }
 
     /// Returns the index that a successor must have reached, if the group has been waiting for one.
