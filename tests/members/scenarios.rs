@@ -122,6 +122,26 @@ fn a_forwarded_renewal_that_clears_a_checkpoint_does_not_wait_for_its_retry() {
 }
 
 #[test]
+fn forwarded_renewals_of_one_lease_clear_its_checkpoint_with_one_entry() {
+    let (mut cluster, leader) =
+        Cluster::led(3, 1, |config| config.extension.lease_checkpoint_ms = Some(1_000));
+    grant(&mut cluster, leader, 10);
+    cluster.run(3_000);
+    let follower = cluster.others(leader)[0];
+
+    let before = cluster.member(leader).core.commit_index(ROOT).unwrap();
+    let renew = |token| KvAction::Lease { group: ROOT, token, lease: LeaseId(5), renew: true };
+    let tokens = [(); 5].map(|()| cluster.ask(follower, |token| Action::Extension(renew(token))));
+    for token in tokens {
+        assert_eq!(
+            cluster.wait(token),
+            Ok(Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 10 }))
+        );
+    }
+    assert_eq!(cluster.member(leader).core.commit_index(ROOT), Some(before.next()));
+}
+
+#[test]
 fn a_renewal_that_outlasts_two_leader_changes_does_not_wait_for_its_retry() {
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     let follower = cluster.follower(ROOT);

@@ -42,6 +42,8 @@ pub(super) struct GroupLeases {
     asked_in: Option<Term>,
     /// The sequence number of this member's latest proposal of a TTL checkpoint.
     checkpoint_seq: Option<u64>,
+    /// For each lease, the latest proposal that clears its checkpoint for a peer's keepalive.
+    clearing: BTreeMap<LeaseId, u64>,
 }
 
 /// When a keepalive arrived, and its leases.
@@ -106,6 +108,9 @@ impl GroupLeases {
             self.has_source = false;
         }
         for change in changes {
+            if let LeaseChange::Checkpoint { id, .. } | LeaseChange::Revoked { id } = change {
+                self.clearing.remove(&id);
+            }
             if let LeaseChange::HasSource(has_source) = change {
                 self.has_source = has_source;
                 if self.lessor.is_promoted() {
@@ -347,20 +352,35 @@ fn clear_checkpoint(
     remaining: Vec<(LeaseId, i64)>,
     ttls: Vec<i64>,
 ) {
+    let LeaseAsker::Here(seq) = asker else {
+        clear_once(core, group, remaining);
+        return block(core, group, asker, ids.into(), true);
+    };
+
     let request = Command::LeaseCheckpoint { remaining, leader: None }.into();
     let answer = match *ttls {
         [ttl_seconds] => KvAnswer::KeptAlive { ttl_seconds },
         _ => KvAnswer::Renewed(ttls),
     };
-    match asker {
-        LeaseAsker::Here(seq) => core.propose_for_query(group, &request, Some(seq), answer),
-        LeaseAsker::There(..) => {
-            core.propose_for_query(group, &request, None, answer);
-            // This keepalive was forwarded by a peer, and must not be acknowledged before the
-            // proposal above is applied.
-            block(core, group, asker, ids.into(), true);
-        }
+    core.propose_for_query(group, &request, Some(seq), answer);
+}
+
+/// Proposes clearing the checkpoints for which that is not under way yet. Each applied change wakes all
+/// blocked keepalives, so without that condition a backlog would multiply.
+fn clear_once(core: &mut Core, group: GroupId, mut remaining: Vec<(LeaseId, i64)>) {
+    let is_under_way = |core: &mut Core, id: &LeaseId| {
+        let seq = leases(core, group).clearing.get(id).copied();
+        seq.is_some_and(|seq| core.is_pending(seq))
+    };
+    remaining.retain(|(id, _)| !is_under_way(core, id));
+    if remaining.is_empty() {
+        return;
     }
+
+    let ids = Vec::from_iter(remaining.iter().map(|(id, _)| *id));
+    let request = Command::LeaseCheckpoint { remaining, leader: None }.into();
+    let seq = core.propose_internal(group, &request);
+    leases(core, group).clearing.extend(ids.into_iter().map(|id| (id, seq)));
 }
 
 /// Sets a request aside until a lease of the group changes. If that takes long, its sender repeats it.
@@ -428,6 +448,7 @@ pub(super) fn leadership_changed(core: &mut Core, group: GroupId, is_leader: boo
     let state = leases(core, group);
     state.lessor.demote();
     state.blocked.clear();
+    state.clearing.clear();
     state.timers_start_at = leads_from.filter(|_| is_leader);
     start_timers(core, group);
 }
