@@ -231,10 +231,15 @@ impl TimeChecker {
         transfers.filter(|it| it.start <= request.ended_us && request.began_us <= it.end)
     }
 
-    /// Returns when a snapshot for the request's member was installed, or should have been.
+    /// Returns when the leader has heard that a snapshot for the request's member is installed, or should have.
     fn installed_at_us(&self, request: &Request) -> u64 {
         let limit_us = SNAPSHOT_ELECTIONS * self.timing.election_us;
-        self.snapshots_met(request).map(|it| it.end.min(it.start + limit_us)).max().unwrap_or(0)
+        let ends_us = self.snapshots_met(request).map(|it| it.end.min(it.start + limit_us));
+
+        let paths = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
+        let hops_us = (0..self.timing.members).map(|leader| paths.hop_us(request.member, leader));
+        let reply_us = hops_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
+        ends_us.max().map_or(0, |end_us| end_us + reply_us)
     }
 
     /// Returns when the request's member must have applied the first entry of a new leader. That tells

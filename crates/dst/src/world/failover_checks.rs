@@ -287,8 +287,11 @@ impl<A: Application> World<A> {
     pub(super) fn postponement_ms(&self, group: GroupId) -> u64 {
         let leader = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref());
         leader.map_or(0, |live| {
-            let until_ms = live.monitors.transfers.postponed_until_ms(group);
-            until_ms.saturating_sub(live.member.core.now_ms())
+            // The transfer begins with the first tick after that time.
+            let (core, until_ms) =
+                (&live.member.core, live.monitors.transfers.postponed_until_ms(group));
+            let tick_ms = if until_ms > 0 { core.config().tick_ms } else { 0 };
+            (until_ms + tick_ms).saturating_sub(core.now_ms())
         })
     }
 
@@ -297,7 +300,11 @@ impl<A: Application> World<A> {
         // A leader that waits for its successor's state hash goes on when that is sent again.
         let awaits_successor = |group| {
             let leader = self.leader_of(group).and_then(|m| self.slots[m].live.as_ref());
-            leader.is_some_and(|live| live.member.core.awaits_successor(group))
+            leader.map(|live| &live.member.core).is_some_and(|core| {
+                let is_transferring =
+                    || core.status(group).is_some_and(|it| !it.transferee.is_none());
+                core.awaits_successor(group) || !core.is_quiesced(group) && is_transferring()
+            })
         };
 
         let remaining = self.groups().into_iter().map(|group| (group, self.postponement_ms(group)));
