@@ -226,6 +226,7 @@ mod tests {
     use super::*;
     use crate::core::testing::facts;
     use crate::types::version::ClusterVersion;
+    use std::sync::Arc;
 
     const PEER: NodeId = NodeId(2);
     const CANDIDACY: Candidacy = Candidacy { process: 9, priority: 50, is_stopping: false };
@@ -250,7 +251,7 @@ mod tests {
     #[test]
     fn a_late_announcement_does_not_outlast_a_rollback() {
         let mut facts = facts();
-        facts.peers.set_connected(PEER, true, 0);
+        Arc::make_mut(&mut facts.cluster).version = ClusterVersion::V1;
         facts.peers.set_supported_version(PEER, ClusterVersion::V1);
 
         let mut candidacies = Candidacies::default();
