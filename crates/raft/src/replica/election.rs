@@ -102,6 +102,14 @@ impl Replica {
         }
     }
 
+    /// Repeats an early campaign that was refused for its old term. That term may have no leader either,
+    /// and this replica may have the only log that can win.
+    pub(super) fn repeat_outdated_pre_vote(&mut self, fx: &mut Effects) {
+        if self.common.lost_leader.is_some() {
+            self.on_hurry(DEFERRAL_TICKS, fx);
+        }
+    }
+
     pub(super) fn on_leader_lost(&mut self, ticks: u32, fx: &mut Effects) {
         let State::Follower(follower) = &mut self.state else { return };
         if self.common.leader.is_none() || !self.common.config.pre_vote {
