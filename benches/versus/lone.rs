@@ -13,8 +13,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const REQUESTS: u32 = 2_000;
-/// Time for strace to attach to all threads.
-const ATTACHING: Duration = Duration::from_secs(1);
+/// Time for perf to attach to all threads.
+const ATTACHING: Duration = Duration::from_millis(500);
+const EVENT: &str = "raw_syscalls:sys_enter";
 
 pub async fn run(options: &Options) {
     println!("\n== cost of a lone request, summed over three members");
@@ -109,16 +110,17 @@ fn peer_segments(cluster: &Cluster) -> f64 {
     segments
 }
 
-/// An strace that counts the system calls of all members.
+/// A `perf stat` that counts the system calls of all members. Unlike strace, it does not slow them down,
+/// which would change how their threads meet.
 struct Tracer(Child);
 
 impl Tracer {
     fn begin(cluster: &Cluster) -> Tracer {
-        let mut strace = Command::new("strace");
-        strace.args(["--quiet=all", "--follow-forks", "--summary-only", "--summary-columns=calls"]);
-        strace.args(cluster.members().iter().map(|member| format!("--attach={}", member.pid())));
+        let pids: Vec<String> = cluster.members().iter().map(|it| it.pid().to_string()).collect();
+        let mut perf = Command::new("perf");
+        perf.args(["stat", "--field-separator=,", "--event", EVENT, "--pid", &pids.join(",")]);
 
-        let child = strace.stderr(Stdio::piped()).spawn().expect("strace runs");
+        let child = perf.stderr(Stdio::piped()).spawn().expect("perf runs");
         std::thread::sleep(ATTACHING);
         Tracer(child)
     }
@@ -127,12 +129,12 @@ impl Tracer {
 impl Counter<1> for Tracer {
     fn end(self, _: &Cluster) -> [f64; 1] {
         let interrupted = Command::new("kill").args(["-INT", &self.0.id().to_string()]).status();
-        assert!(interrupted.is_ok_and(|status| status.success()), "strace was still running");
+        assert!(interrupted.is_ok_and(|status| status.success()), "perf was still running");
 
-        let output = self.0.wait_with_output().expect("strace ends");
+        let output = self.0.wait_with_output().expect("perf ends");
         let summary = String::from_utf8_lossy(&output.stderr);
-        let total =
-            summary.lines().find_map(|line| line.strip_suffix("total")?.trim().parse().ok());
-        [total.unwrap_or_else(|| panic!("strace has counted nothing: {summary}"))]
+        let line = summary.lines().find(|line| line.contains(EVENT));
+        let total = line.and_then(|line| line.split(',').next()?.parse().ok());
+        [total.unwrap_or_else(|| panic!("perf has counted nothing: {summary}"))]
     }
 }

@@ -85,7 +85,7 @@ struct Options {
     #[arg(long, value_parser = ["compare", "write"], group = "mode")]
     counters: Option<String>,
     /// Only count the system calls, wake-ups and peer messages of a lone request on three members.
-    /// Needs strace and ss.
+    /// Needs ss, perf, and the privilege to trace system calls.
     #[arg(long, group = "mode")]
     lone: bool,
     /// Only run a Kubernetes-like load for this many minutes, on etcd if --etcd is given.
