@@ -6,7 +6,8 @@
 //! - `sockets` and `descriptors` provide real connections, for code that runs its own listeners.
 //!   `platform` has their calls that differ between systems.
 //! - `clock`, `net`, `tasks` and `entropy` are the interfaces of the async code. `tokio_backend` is
-//!   the real implementation (`parked` runs its dedicated threads), and the simulator has its own.
+//!   the real implementation (`parked` runs its dedicated threads, and `readers` lets those read
+//!   sockets), and the simulator has its own.
 //!
 //! `select` waits for several futures in a fixed order, and `log_throttle` rate-limits log output. `Io`
 //! bundles all the traits. Code that is given an `Io` must not use the operating system in any
@@ -23,6 +24,8 @@ pub mod memory;
 pub mod net;
 mod parked;
 mod platform;
+mod poller;
+pub(crate) mod readers;
 pub mod select;
 pub mod sockets;
 pub mod tasks;

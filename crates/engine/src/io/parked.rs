@@ -78,6 +78,14 @@ pub fn is_here() -> bool {
     ALARM.get().is_some()
 }
 
+/// Runs `work` as if this thread were not inside `run`, so that it uses Tokio's timers.
+pub fn without_alarms<T>(work: impl FnOnce() -> T) -> T {
+    let alarm = ALARM.take();
+    let result = work();
+    ALARM.set(alarm);
+    result
+}
+
 /// Returns `Ready` if the time `at` has passed. Otherwise makes `run` poll its future again at that
 /// time. Panics if the current thread is not inside `run`.
 pub fn alarm(at: Instant) -> Poll<()> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// ask for no more than this as the soft limit.
 const PORTABLE_DESCRIPTORS_MAX: u64 = 10_240;
 
-fn uses_linux_calls() -> bool {
+pub(super) fn uses_linux_calls() -> bool {
     #[cfg(any(test, feature = "inside"))]
     if quorate_storage::io::os_disk::is_fallback_forced() {
         return false;

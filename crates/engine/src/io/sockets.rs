@@ -16,11 +16,12 @@
 
 use super::descriptors::{ConnectionLimit, ConnectionPermit};
 pub use super::net::Origin;
+use super::readers::LentSocket;
 use super::{platform, threads};
 use rustix::net::{AddressFamily, sockopt};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -304,6 +305,7 @@ pub struct Socket {
 enum Either {
     Tcp(TcpStream),
     Unix(UnixStream),
+    Lent(LentSocket),
 }
 
 macro_rules! either {
@@ -311,16 +313,23 @@ macro_rules! either {
         match &mut $socket.get_mut().stream {
             Either::Tcp($stream) => $call,
             Either::Unix($stream) => $call,
+            Either::Lent($stream) => $call,
         }
     };
 }
 
 impl AsyncRead for Socket {
     fn poll_read(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Either::Tcp(stream) = &self.stream
+            && let Some(lent) = LentSocket::replacing(stream.as_fd())
+        {
+            self.stream = Either::Lent(lent);
+        }
+
         either!(self, stream => Pin::new(stream).poll_read(cx, buf))
     }
 }

@@ -42,6 +42,13 @@ pub trait Tasks: Send + Sync {
     fn owes_disk_time(&self) -> bool {
         false
     }
+
+    /// Returns whether shared tasks run on Tokio, and dedicated tasks on real threads that can wait for
+    /// its sockets.
+    #[doc(hidden)]
+    fn can_lend_sockets(&self) -> bool {
+        false
+    }
 }
 
 /// Lets the time of a simulated disk's operations pass. A dedicated task awaits this before it acts

@@ -126,6 +126,10 @@ impl Tasks for TokioTasks {
         self.threads
     }
 
+    fn can_lend_sockets(&self) -> bool {
+        true
+    }
+
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         let (task, handle) = tasks::supervise(task);
         match kind {

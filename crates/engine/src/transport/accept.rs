@@ -90,7 +90,7 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
     inner.ctx.io.tasks.spawn("peer-inbound", TaskKind::Shared, Box::pin(task));
 }
 
-async fn serve(inner: &Inner, number: u64, connection: Connection) {
+async fn serve(inner: &Arc<Inner>, number: u64, connection: Connection) {
     let ctx = &inner.ctx;
     let Connection { peer: addr, reader, mut writer } = connection;
     let mut reader = FrameReader::new(reader);
@@ -131,9 +131,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         return tunnel::serve(inner, hello.from, Stream { reader, writer }).await;
     }
 
-    let known = inner.peer(hello.from);
     let met = || PeerEvent::Met { peer: hello.from, peer_urls: hello.peer_urls.clone() };
-    match &known {
+    match inner.peer(hello.from) {
         Some(peer) => {
             // If the outbound stream to the peer is down, the peer may have moved. Report the URLs
             // from its hello, but only if it has proved its identity.
@@ -145,7 +144,19 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         None => (ctx.sink)(met()),
     }
 
-    let why = read(inner, &hello, &mut reader, &mut *writer).await;
+    let readers = inner.readers.get().filter(|_| hello.kind == StreamKind::Messages);
+    let receiving = receive(inner.clone(), hello, addr, Stream { reader, writer });
+    match readers {
+        Some(readers) => readers.lend(Box::pin(receiving)).await,
+        None => receiving.await,
+    }
+}
+
+/// Passes on the frames of a stream until it ends.
+async fn receive(inner: Arc<Inner>, hello: Hello, addr: String, mut stream: Stream) {
+    let known = inner.peer(hello.from);
+
+    let why = read(&inner, &hello, &mut stream.reader, &mut *stream.writer).await;
     if !matches!(why, StreamError::Closed) {
         if let Some(peer) = known {
             peer.counters.receive_failures.fetch_add(1, Relaxed);

@@ -9,6 +9,7 @@ use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
 use super::outbox::Outbox;
 use super::rate_limit::RateLimiter;
 use super::timeouts::Timeouts;
+use crate::io::readers::Readers;
 use crate::io::{Io, Mono, TaskHandle};
 use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
@@ -225,6 +226,7 @@ pub(super) struct Inner {
     pub stopped: AtomicBool,
     pub unknown_callers: OnceLock<mpsc::Sender<UnknownCaller>>,
     pub is_open: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub readers: OnceLock<Arc<Readers>>,
 }
 
 impl Inner {

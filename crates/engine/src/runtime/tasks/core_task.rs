@@ -11,20 +11,24 @@
 //!
 //! The thread that has claimed the core's mailbox steps the core (`driver`). It gives up its claim before
 //! it runs the WAL's jobs (`wal_jobs`), or applies a command, which may need a cold page. Only an input
-//! that arrives meanwhile wakes another thread.
+//! that arrives meanwhile wakes another thread. An idle thread also reads the peers' messages
+//! (`io::readers`), so that each wakes only the thread that handles it.
 
+mod commit_notices;
 mod driver;
 mod wal_jobs;
 
 use super::apply_threads::InlineApply;
 use super::{LogEnds, Router};
 use crate::core::Core;
-use crate::io::{Mono, TaskHandle, TaskKind, biased_select};
+use crate::io::readers::{Reader, Readers};
+use crate::io::{Mono, TaskHandle, TaskKind, biased_select, until};
 use crate::runtime::Frontend;
 use crate::runtime::shared::{ExitReason, lock};
 use crate::types::StorageError;
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::wal::WalWorker;
+use commit_notices::CommitNotices;
 use driver::Driver;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::AcqRel, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -33,12 +37,14 @@ use wal_jobs::WalJobs;
 
 /// One may wait for the WAL and one for a cold page, and that leaves one for the core.
 const THREADS: usize = 3;
+const NEVER: Mono = Mono(u64::MAX);
 
 /// What the threads share.
 struct CoreThreads<F: Frontend> {
     router: Router<F>,
     /// Only the thread that has claimed the mailbox locks this.
     driver: Mutex<Driver<F>>,
+    notices: Mutex<CommitNotices>,
     wal: WalJobs,
     apply: InlineApply<F>,
     tick: Duration,
@@ -63,6 +69,7 @@ pub(super) fn spawn<F: Frontend>(
         router: router.clone(),
         tick: Duration::from_millis(core.config().tick_ms),
         driver: Mutex::new(Driver::new(core)),
+        notices: Mutex::default(),
         wal: WalJobs::new(worker),
         apply,
         next_tick: AtomicU64::new(io.clock.now().0),
@@ -71,14 +78,30 @@ pub(super) fn spawn<F: Frontend>(
         log_ends,
     });
 
-    let start = |_| io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(threads.clone().run()));
+    let mut readers = share_reading(router);
+    let start = |_| {
+        let task = threads.clone().run(readers.pop());
+        io.tasks.spawn("core", TaskKind::Dedicated, Box::pin(task))
+    };
     (0..THREADS).map(start).collect()
 }
 
+/// Returns a `Reader` for each thread, or none if the shared runtime must read the peers' messages.
+fn share_reading<F: Frontend>(router: &Router<F>) -> Vec<Reader> {
+    if router.shared.io.tasks.can_lend_sockets()
+        && let Some(peers) = router.streams.peers()
+        && let Some((readers, each)) = Readers::new(THREADS)
+    {
+        peers.set_readers(readers);
+        return each;
+    }
+    Vec::new()
+}
+
 impl<F: Frontend> CoreThreads<F> {
-    async fn run(self: Arc<Self>) {
+    async fn run(self: Arc<Self>, reader: Option<Reader>) {
         let shared = &self.router.shared;
-        if let Err(error) = self.run_loop().await {
+        if let Err(error) = self.run_loop(reader).await {
             tracing::error!(error = %error, "WAL operation failed; stopping the member");
             shared.end(ExitReason::Storage(error));
         }
@@ -90,7 +113,7 @@ impl<F: Frontend> CoreThreads<F> {
         }
     }
 
-    async fn run_loop(&self) -> Result<(), StorageError> {
+    async fn run_loop(&self, mut reader: Option<Reader>) -> Result<(), StorageError> {
         let shared = &self.router.shared;
         let mut has_claim = shared.core.claim();
 
@@ -98,8 +121,13 @@ impl<F: Frontend> CoreThreads<F> {
             if has_claim {
                 has_claim = self.take_turn().await?;
             } else {
-                self.wait_for_input().await;
+                self.wait_for_input(&mut reader).await;
                 has_claim = shared.core.claim();
+            }
+
+            // With the claim, the messages wake no other thread.
+            if let Some(reader) = &mut reader {
+                reader.read(has_claim);
             }
         }
         Ok(())
@@ -116,12 +144,21 @@ impl<F: Frontend> CoreThreads<F> {
             mailbox.release();
             has_claim = false;
             job.run(|| has_claim = mailbox.claim());
+
+            // The job's report would otherwise wake another thread while this one writes the WAL.
+            if has_claim {
+                let applies = lock(&self.driver).iterate(self);
+                self.apply.queue(applies);
+            }
         }
 
         if let Some(wal) = self.wal.borrow() {
             if has_claim {
                 mailbox.release();
             }
+
+            // No other thread knows their deadline.
+            self.release_notices(NEVER);
             return self.wal.run(wal, &self.router).await;
         }
 
@@ -132,17 +169,31 @@ impl<F: Frontend> CoreThreads<F> {
         Ok(has_claim)
     }
 
-    /// Waits until the core has an input or a tick, or the member stops.
-    async fn wait_for_input(&self) {
+    /// Sends the commit notices whose deadline is at most `by`.
+    fn release_notices(&self, by: Mono) {
+        lock(&self.notices).release(by, |to, frames| self.router.streams.send_all(to, frames));
+    }
+
+    /// Waits until the core has an input or a tick, a peer has sent data, or the member stops.
+    async fn wait_for_input(&self, reader: &mut Option<Reader>) {
         let shared = &self.router.shared;
         let clock = &shared.io.clock;
 
         loop {
-            let wake_at = self.next_wake_up(clock.now());
-            let has_input = biased_select! {
-                () = shared.core.filled() => true,
-                () = shared.stopping() => true,
-                () = clock.sleep_until(wake_at) => false,
+            let began = clock.now();
+            self.release_notices(began);
+            let notices_due = lock(&self.notices).deadline().unwrap_or(NEVER);
+            let wake_at = self.next_wake_up(began).min(notices_due);
+
+            let input = async {
+                biased_select! {
+                    () = shared.core.filled() => {},
+                    () = shared.stopping() => {},
+                }
+            };
+            let has_input = match reader {
+                Some(reader) => reader.wait(input, wake_at - began),
+                None => until(&**clock, wake_at, input).await.is_some(),
             };
 
             // Unlike a late tick, this shows a lack of CPU time whatever the core's load is.

@@ -53,10 +53,15 @@ impl<F: Frontend> InlineApply<F> {
             return Some(InlineJob { apply: self, common, began });
         }
 
-        if !jobs.is_empty() {
-            shared.state.send_all(jobs);
-        }
+        self.queue(jobs);
         None
+    }
+
+    /// Queues the jobs for the apply threads.
+    pub fn queue(&self, jobs: Vec<ApplyWorkerJob>) {
+        if !jobs.is_empty() {
+            self.thread.router.shared.state.send_all(jobs);
+        }
     }
 }
 

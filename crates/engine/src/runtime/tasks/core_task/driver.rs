@@ -1,6 +1,6 @@
 //! Runs the core's iterations, and executes their effects.
 
-use super::CoreThreads;
+use super::{CoreThreads, NEVER};
 use crate::core::Core;
 use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::Effect;
@@ -8,7 +8,7 @@ use crate::io::Mono;
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::runtime::disk_stalls::DiskFile;
-use crate::runtime::shared::Shared;
+use crate::runtime::shared::{Shared, lock};
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
 use crate::types::health::Resource;
@@ -16,13 +16,15 @@ use crate::types::{GroupId, LogIndex};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::{NodeId, StateMachine};
 use std::collections::BTreeMap;
-use std::iter::{Peekable, from_fn, once};
+use std::iter::{Peekable, from_fn};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub(super) struct Driver<F: Frontend> {
     core: Core<F::Machine>,
     inbox: Vec<Action<F::Machine>>,
+    /// One iteration's frames for one peer.
+    frames: Vec<NodeMessage>,
     /// The store's operation that the last tick has seen, and how many earlier ticks had seen it.
     store_operation: Option<(u64, u64)>,
     /// Why the core has decided to stop, and until when the WAL may finish its jobs before that.
@@ -31,7 +33,7 @@ pub(super) struct Driver<F: Frontend> {
 
 impl<F: Frontend> Driver<F> {
     pub fn new(core: Core<F::Machine>) -> Driver<F> {
-        Driver { core, inbox: Vec::new(), store_operation: None, stop: None }
+        Driver { core, inbox: Vec::new(), frames: Vec::new(), store_operation: None, stop: None }
     }
 
     pub fn log_ends(&self) -> Vec<(GroupId, LogIndex)> {
@@ -64,10 +66,14 @@ impl<F: Frontend> Driver<F> {
         }
 
         for action in self.inbox.drain(..) {
+            if let Action::Frame { from, message, .. } = &action {
+                lock(&threads.notices).observe(*from, message);
+            }
             self.core.handle(action);
         }
         let effects = self.core.end_iteration();
-        let jobs = self.execute(threads, effects);
+        let jobs = self.execute(threads, effects, now);
+        threads.release_notices(if self.stop.is_some() { NEVER } else { now });
         shared.iterations.fetch_add(1, Ordering::Relaxed);
 
         if is_tick {
@@ -120,6 +126,7 @@ impl<F: Frontend> Driver<F> {
         &mut self,
         threads: &CoreThreads<F>,
         effects: Vec<Effect<F::Machine>>,
+        now: Mono,
     ) -> Vec<ApplyWorkerJob> {
         let mut answered = WakeBatch::default();
         let mut apply_jobs = Vec::new();
@@ -130,8 +137,9 @@ impl<F: Frontend> Driver<F> {
             match effect {
                 Effect::Send { to, message } => {
                     // The core lists a peer's messages together.
-                    let others = from_fn(|| next_message(&mut effects, to));
-                    threads.router.streams.send_all(to, once(message).chain(others));
+                    self.frames.push(message);
+                    self.frames.extend(from_fn(|| next_message(&mut effects, to)));
+                    self.send_frames(threads, to, now);
                 }
                 Effect::State(job) => apply_jobs.push(job),
                 Effect::Log(job) => wal_jobs.push(job),
@@ -160,6 +168,13 @@ impl<F: Frontend> Driver<F> {
         answered.wake();
         threads.wal.add(wal_jobs);
         apply_jobs
+    }
+
+    fn send_frames(&mut self, threads: &CoreThreads<F>, to: NodeId, now: Mono) {
+        lock(&threads.notices).combine(to, &mut self.frames, now);
+        if !self.frames.is_empty() {
+            threads.router.streams.send_all(to, self.frames.drain(..));
+        }
     }
 
     /// Publishes leaders, terms and commit indexes to the client tasks.
