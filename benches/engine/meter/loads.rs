@@ -44,6 +44,18 @@ pub fn puts() -> Load<Keyspace> {
     })
 }
 
+/// Puts of 2 kB of YAML. A watcher asks for `prev_kv` at each of the first `watched` members.
+pub fn text_puts(watched: usize) -> Load<Keyspace> {
+    let text = |key| include_str!("deployment.yaml").replace("NUMBER", &format!("{key:08}"));
+    let texts = Vec::from_iter((0..PUT_KEYS).map(|key| Bytes::from(text(key))));
+
+    writes(watched, move |number| {
+        let key = number % PUT_KEYS;
+        let value = texts[key as usize].clone();
+        Command::Put(PutRequest { key: format!("{key:016}").into(), value, ..Default::default() })
+    })
+}
+
 /// Kubernetes' updates of pods. A watcher asks for `prev_kv` at each of the first `watched` members.
 pub fn updates(watched: usize) -> Load<Keyspace> {
     let pods = Vec::from_iter((0..PODS).map(|number| small_pod(number, 0)));

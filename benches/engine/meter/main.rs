@@ -24,7 +24,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 static ALLOCATOR: StatsAlloc<Mimalloc> = StatsAlloc::new(Mimalloc);
 
 const USAGE: &str =
-    "usage: meter [--allocations] [GROUPS[+IDLE]|put|update|update-watched-everywhere]...";
+    "usage: meter [--allocations] [GROUPS[+IDLE]|put|(text|update)[-watched-everywhere]]...";
 /// Makes the program measure one load, and print its raw counts.
 const CHILD: &str = "--child";
 const WARMUP_MS: u64 = 3_000;
@@ -46,6 +46,8 @@ fn main() -> ExitCode {
 fn measure(load: &str) -> Result<()> {
     match load {
         "put" => count(loads::puts()),
+        "text" => count(loads::text_puts(1)),
+        "text-watched-everywhere" => count(loads::text_puts(3)),
         "update" => count(loads::updates(1)),
         "update-watched-everywhere" => count(loads::updates(3)),
         groups => count(loads::commands(groups).ok_or(USAGE)?),
