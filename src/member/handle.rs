@@ -15,7 +15,7 @@ use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
 use quorate_engine::core::upgrade::UpgradeStatus;
-use quorate_engine::io::{BoxFuture, Mono, TaskKind};
+use quorate_engine::io::{BoxFuture, Mono, TaskKind, until};
 use quorate_engine::repair::{RepairStatus, ScrubConfig};
 use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
@@ -27,9 +27,9 @@ use quorate_engine::types::RequestId;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::watch::HubCounts;
-use quorate_kv::mvcc::{KeyspaceView, ReadError};
+use quorate_kv::mvcc::{Compressor, KeyspaceView, ReadError};
 use quorate_kv::types::auth::Caller;
-use quorate_kv::types::limits::PENDING_PROPOSALS_MAX;
+use quorate_kv::types::limits::{COMPRESSION_STEP_BYTES, PENDING_PROPOSALS_MAX};
 use quorate_kv::types::reply::ClusterReply;
 use quorate_kv::types::{ApiError, ClusterCommand, ClusterId, Command, GroupId, Member, NodeId};
 use quorate_kv::{Action, Answer, Request, Response};
@@ -394,9 +394,7 @@ impl NodeHandle {
         let group = self.slot.group;
         let origin = self.shared.origin.load(Ordering::Relaxed);
         let mut request = Request { caller, command };
-        if lock(&self.shared.root).version >= ClusterVersion::V5 {
-            request.compress(self.limits().request_bytes_max);
-        }
+        self.compress(&mut request).await?;
 
         let action = move |Token(seq)| request.into_action(group, RequestId { origin, seq });
         let answer = match permits {
@@ -412,6 +410,39 @@ impl NodeHandle {
                 Err(error)
             }
         }
+    }
+
+    /// Compresses the values of a write, so that no replica has to.
+    async fn compress(&self, request: &mut Request) -> Result<(), ApiError> {
+        if lock(&self.shared.root).version < ClusterVersion::V5 {
+            return Ok(());
+        }
+
+        match request.compressible_bytes(self.limits().request_bytes_max) {
+            None => {}
+            Some(..=COMPRESSION_STEP_BYTES) => Compressor::default().finish(&mut request.command),
+            Some(bytes) => Box::pin(self.compress_in_slices(&mut request.command, bytes)).await?,
+        }
+        Ok(())
+    }
+
+    /// Has the long-read worker compress a write of `bytes`, which would hold up this thread's clients.
+    async fn compress_in_slices(&self, write: &mut Command, bytes: usize) -> Result<(), ApiError> {
+        // A write that waited here would take memory that no limit counts. If the worker is that far
+        // behind, the write goes on as it is, and the core's limits apply.
+        let permits = self.permits().compressing_bytes.clone();
+        let Ok(permit) = permits.try_acquire_many_owned(bytes as u32) else { return Ok(()) };
+
+        let mut compressor = Compressor::default();
+        let mut copy = write.clone();
+        let work = self.run_in_slices(move || {
+            let _held = &permit;
+            compressor.advance(&mut copy).then(|| copy.clone())
+        });
+
+        let deadline = self.now() + self.request_timeout();
+        *write = until(&**self.clock(), deadline, work).await.ok_or(ApiError::Timeout)??;
+        Ok(())
     }
 
     /// Proposes a command to the root group and waits until this member has applied it.

@@ -55,6 +55,8 @@ const SCANNING_WRITES_MAX: usize = 4;
 pub(super) struct Permits {
     pub renewals: Arc<Semaphore>,
     pub scanning_writes: Semaphore,
+    /// Permits for the bytes of the writes that the long-read worker has to compress.
+    pub compressing_bytes: Arc<Semaphore>,
     /// One long read, for when the member's permits are all taken.
     pub reserved_read: Arc<Semaphore>,
 }
@@ -64,6 +66,7 @@ impl Default for Permits {
         Permits {
             renewals: Arc::new(Semaphore::new(RENEWALS_MAX)),
             scanning_writes: Semaphore::new(SCANNING_WRITES_MAX),
+            compressing_bytes: Arc::new(Semaphore::new(WRITING_BYTES_MAX)),
             reserved_read: Arc::new(Semaphore::new(1)),
         }
     }

@@ -1,5 +1,5 @@
 //! The long-read worker. It runs large range reads and HashKV requests, produces responses that are
-//! too large to buffer, and lets watchers catch up from past revisions.
+//! too large to buffer, lets watchers catch up from past revisions, and compresses large writes.
 //!
 //! ```text
 //! request ─► client thread: one time slice ─► response

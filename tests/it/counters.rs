@@ -71,8 +71,8 @@ fn a_value_is_counted_whole_but_logged_compressed() {
     let cluster = Cluster::start("count-compressed", 3, &FLAGS);
     let follower = cluster.members.iter().find(|it| !leads(it)).expect("a follower");
 
-    // In base64, a key of 3 bytes and a value of 60,000.
-    let put = json!({"key": "a2V5", "value": "dGV4".repeat(20_000)});
+    // In base64, a key of 3 bytes and a value of 600,000.
+    let put = json!({"key": "a2V5", "value": "dGV4".repeat(200_000)});
     let log_bytes = |member| count(member, "etcd_disk_wal_write_bytes_total");
     let before: Vec<u64> = cluster.members.iter().map(log_bytes).collect();
     for _ in 0..PUTS {
@@ -84,7 +84,7 @@ fn a_value_is_counted_whole_but_logged_compressed() {
         assert_eq!(read["kvs"][0]["value"], put["value"]);
 
         let put_bytes = count(member, "etcd_debugging_mvcc_total_put_size_in_bytes");
-        assert_eq!(put_bytes, PUTS * 60_003);
+        assert_eq!(put_bytes, PUTS * 600_003);
         assert!(!is_quorate() || log_bytes(member) - before < put_bytes / 2);
     }
 }

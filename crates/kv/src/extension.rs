@@ -4,7 +4,7 @@ use super::action::{KvAction, KvAnswer};
 use super::compactor::Compactor;
 use super::deletions::Deletions;
 use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
-use super::mvcc::{Deletion, Keyspace, is_simple_write};
+use super::mvcc::{Compressor, Deletion, Keyspace, is_simple_write};
 use super::request::Unproposed;
 use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
@@ -84,21 +84,26 @@ pub struct EvictedKvGroup {
 const SMALL_PUT_BYTES: usize = 1 << 10;
 
 impl Request {
-    /// Compresses the values of a put or a txn, if that pays. The cluster must have version 5. A request
-    /// that exceeds `request_bytes_max` is left as it is, so that the core refuses it.
+    /// Returns the size of this request, if it has values that a `Compressor` should try. The cluster
+    /// must have version 5. A request that exceeds `request_bytes_max` is left as it is, so that the core
+    /// refuses it.
     #[doc(hidden)]
-    pub fn compress(&mut self, request_bytes_max: usize) {
+    pub fn compressible_bytes(&self, request_bytes_max: usize) -> Option<usize> {
         let bytes_max = request_bytes_max.min(limits::COMPRESSED_COMMAND_BYTES_MAX);
         let value_bytes = self.command.value_bytes();
         if !(limits::COMPRESSED_VALUE_BYTES_MIN..=bytes_max).contains(&value_bytes) {
-            return;
+            return None;
         }
 
         let longest_id = RequestId { origin: 0, seq: u64::MAX };
-        if KvExtension::encode(longest_id, self).len() <= bytes_max
-            && let Some(compressed) = self.command.compressed()
-        {
-            self.command = compressed;
+        Some(KvExtension::encode(longest_id, self).len()).filter(|bytes| *bytes <= bytes_max)
+    }
+
+    /// Compresses the values of a put or a txn at once, if that pays.
+    #[doc(hidden)]
+    pub fn compress(&mut self, request_bytes_max: usize) {
+        if self.compressible_bytes(request_bytes_max).is_some() {
+            Compressor::default().finish(&mut self.command);
         }
     }
 

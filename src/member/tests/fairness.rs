@@ -8,6 +8,7 @@ use crate::api::services::snapshot;
 use crate::member::{NodeHandle, start};
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt;
+use quorate_engine::ClusterVersion;
 use quorate_engine::io::MemDisk;
 use quorate_engine::runtime::shared::{ExitReason, lock};
 use quorate_engine::workers::apply::ApplyWorkerJob;
@@ -16,6 +17,7 @@ use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,
 };
 use quorate_kv::types::{ApiError, Command, GroupId, KeyRange};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Barrier, RwLock};
 
 const TENANT: GroupId = GroupId(2);
@@ -30,6 +32,31 @@ pub(super) async fn tenant(root: &NodeHandle, keys: usize) -> NodeHandle {
     let success = (0..keys).map(|key| RequestOp::Put(put(key))).collect();
     node.propose(Command::Txn(TxnRequest { success, ..TxnRequest::default() })).await.unwrap();
     node
+}
+
+#[tokio::test]
+async fn a_large_write_is_compressed_by_the_worker_unless_too_many_wait() {
+    let (io, running) = started(&MemDisk::new(1), 1).await;
+    let node = &running.handle;
+    wait_until("the latest version", || node.cluster_state().version == ClusterVersion::LATEST)
+        .await;
+
+    // Returns whether the worker has had a turn for a put of so many bytes.
+    let uses_worker = async |bytes| {
+        let turns = || node.shared.frontend.long_reads.counters.turns.load(Ordering::Relaxed);
+        let before = turns();
+        let put = PutRequest { value: vec![7; bytes].into(), ..put(0) };
+        node.propose(Command::Put(put)).await.unwrap();
+        turns() > before
+    };
+    assert!(!uses_worker(100_000).await);
+    assert!(uses_worker(1_000_000).await);
+
+    let permits = &node.permits().compressing_bytes;
+    let _waiting = permits.acquire_many(15 << 20).await.unwrap();
+    let _more = permits.acquire_many(500_000).await.unwrap();
+    assert!(!uses_worker(1_000_000).await);
+    start::close(&running, &*io.clock).await;
 }
 
 #[tokio::test]

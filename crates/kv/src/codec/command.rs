@@ -208,7 +208,8 @@ pub fn encode_command(command: &Command, out: &mut BytesMut) {
     Nested::put(command, out);
 }
 
-/// The encoding of a put or a txn with compressed values, which is that of an operation in a txn.
+/// The encoding of a put or a txn with compressed values, which is that of an operation in a txn,
+/// followed by any padding.
 struct CompressedWrite;
 
 impl Encoding<Box<Command>> for CompressedWrite {
@@ -224,6 +225,8 @@ impl Encoding<Box<Command>> for CompressedWrite {
             }
             other => unreachable!("a {} has no values to compress", other.name()),
         }
+
+        out.put_bytes(0, write.padding_bytes().unwrap_or(0));
     }
 
     fn read(r: &mut Reader<'_>, what: &'static str) -> Result<Box<Command>, DecodeError> {
@@ -233,7 +236,9 @@ impl Encoding<Box<Command>> for CompressedWrite {
             OP_TXN => Command::Txn(Nested::read(r, what)?),
             _ => return Err(invalid),
         };
-        if write.has_valid_lengths() { Ok(Box::new(write)) } else { Err(invalid) }
+
+        r.raw(write.padding_bytes().ok_or(invalid)?, "padding")?;
+        Ok(Box::new(write))
     }
 }
 

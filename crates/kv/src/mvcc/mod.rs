@@ -107,6 +107,8 @@ pub use apply::Applied;
 #[doc(hidden)]
 pub use check::total_ops_max;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+#[doc(hidden)]
+pub use compression::Compressor;
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
 pub use deferred_range::DeferredRange;

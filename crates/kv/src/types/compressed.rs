@@ -5,7 +5,7 @@
 //! copies it without decompressing it.
 
 use super::command::{Command, PutRequest, RequestOp, TxnRequest};
-use super::limits::{COMPRESSED_COMMAND_BYTES_MAX, COMPRESSED_VALUE_BYTES_MIN};
+use super::limits::{COMPRESSED_COMMAND_BYTES_MAX, COMPRESSED_VALUE_BYTES_MIN, EXPANSION_MAX};
 use bytes::Bytes;
 use quorate_engine::codec::varint::split_varint;
 
@@ -41,19 +41,29 @@ impl LoggedValue<'_> {
 
     /// Returns zeros of the original length, for those that need only the value's size.
     pub fn placeholder(&self) -> Bytes {
-        static ZEROS: [u8; COMPRESSED_COMMAND_BYTES_MAX] = [0; _];
-        Bytes::from_static(&ZEROS[..self.original_len])
+        static ZEROS: [u8; 128 << 10] = [0; _];
+
+        match ZEROS.get(..self.original_len) {
+            Some(zeros) => Bytes::from_static(zeros),
+            None => vec![0; self.original_len].into(),
+        }
     }
 }
 
 impl Command {
-    /// Returns whether this command may be the content of a `Command::Compressed`.
-    pub(crate) fn has_valid_lengths(&self) -> bool {
-        let mut total_len = 0;
-        let is_each_valid = self.all_values(|value| {
-            LoggedValue::parse(value).inspect(|value| total_len += value.original_len).is_some()
+    /// Returns the bytes of padding that follow this command as the content of a `Command::Compressed`,
+    /// or `None` if its lengths do not allow it to be one.
+    pub(crate) fn padding_bytes(&self) -> Option<usize> {
+        let mut original_bytes = 0;
+        let mut logged_bytes = 0;
+        let is_valid = self.all_values(|logged| {
+            let Some(value) = LoggedValue::parse(logged) else { return false };
+            original_bytes += value.original_len;
+            logged_bytes += logged.len();
+            original_bytes <= COMPRESSED_COMMAND_BYTES_MAX
         });
-        is_each_valid && total_len <= COMPRESSED_COMMAND_BYTES_MAX
+
+        is_valid.then(|| (original_bytes / EXPANSION_MAX).saturating_sub(logged_bytes))
     }
 
     /// Returns the total length of the puts' values.

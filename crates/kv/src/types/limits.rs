@@ -56,7 +56,15 @@ pub(crate) const SMALL_INDEX_BYTES: u64 = 8 << 20;
 /// be worth the CPU time.
 pub(crate) const COMPRESSED_VALUE_BYTES_MIN: usize = 320;
 
-/// Maximum size of a command that the proposing member compresses. It bounds the time that compressing
-/// takes on a client thread, and checking on the leader's core. Each replica compresses the values of a
-/// larger command itself.
-pub(crate) const COMPRESSED_COMMAND_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of a command that the proposing member compresses. It bounds the memory and the time
+/// that the leader's core needs to check one, and exceeds the largest recommended request limit. Each
+/// replica compresses the values of a larger command itself.
+pub(crate) const COMPRESSED_COMMAND_BYTES_MAX: usize = 16 << 20;
+
+/// A compressed command is padded so that its values are at most this many times as long as it is. The
+/// limits on messages, batches and queues count bytes in the log, and so also bound the work on them.
+pub(crate) const EXPANSION_MAX: usize = 32;
+
+/// Bytes of values that are compressed in about one time slice.
+#[doc(hidden)]
+pub const COMPRESSION_STEP_BYTES: usize = 128 << 10;

@@ -3,25 +3,73 @@
 use super::{compress, decompress};
 use crate::types::Command;
 use crate::types::compressed::LoggedValue;
+use crate::types::limits::COMPRESSION_STEP_BYTES;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::varint::{put_varint, varint_len};
 
-impl Command {
-    /// Returns this write with its values compressed, or `None` if that would not shorten it. It must
-    /// not exceed `COMPRESSED_COMMAND_BYTES_MAX`.
-    pub(crate) fn compressed(&self) -> Option<Command> {
+/// Compresses the values of one write in steps.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct Compressor {
+    /// The frame of each value so far, or `None` if the value is logged as it is.
+    frames: Vec<Option<Vec<u8>>>,
+}
+
+impl Compressor {
+    /// Compresses about `COMPRESSION_STEP_BYTES` more of `write`, but only whole values. After the last
+    /// one it returns true, and replaces `write` with a `Command::Compressed` if that is shorter.
+    ///
+    /// `Request::compressible_bytes` must have accepted the write.
+    pub fn advance(&mut self, write: &mut Command) -> bool {
+        let mut skipped = 0..self.frames.len();
+        let mut step_bytes = 0;
+        let is_finished = write.all_values(|value| {
+            if skipped.next().is_some() {
+                return true;
+            }
+            if step_bytes >= COMPRESSION_STEP_BYTES {
+                return false;
+            }
+
+            step_bytes += value.len();
+            self.frames.push(compress(value));
+            true
+        });
+
+        if is_finished && let Some(compressed) = self.compressed(write) {
+            *write = compressed;
+        }
+        is_finished
+    }
+
+    /// Takes all remaining steps.
+    pub fn finish(mut self, write: &mut Command) {
+        while !self.advance(write) {}
+    }
+
+    fn compressed(&self, write: &Command) -> Option<Command> {
+        if self.frames.iter().all(Option::is_none) {
+            return None;
+        }
+
+        let mut frames = self.frames.iter();
+        let mut original_bytes = 0;
         // The tag of the inner command takes one byte.
-        let (mut original_bytes, mut logged_bytes) = (0, 1);
-        let write = self.map_values(|value| {
-            let logged = logged_form(value);
+        let mut logged_bytes = 1;
+        let write = write.map_values(|value| {
+            let frame = frames.next().expect("every value has had its turn");
+            let logged = logged_form(value.len(), frame.as_deref().unwrap_or(value));
             original_bytes += varint_len(value.len() as u64) + value.len();
             logged_bytes += varint_len(logged.len() as u64) + logged.len();
             logged
         });
 
+        logged_bytes += write.padding_bytes()?;
         (logged_bytes < original_bytes).then(|| Command::Compressed(Box::new(write)))
     }
+}
 
+impl Command {
     /// Returns whether every frame in this command yields a value of its stated length.
     #[doc(hidden)]
     pub fn has_valid_frames(&self) -> bool {
@@ -42,12 +90,9 @@ impl Command {
     }
 }
 
-fn logged_form(value: &[u8]) -> Bytes {
-    let frame = compress(value);
-    let body = frame.as_deref().unwrap_or(value);
-
-    let mut logged = BytesMut::with_capacity(varint_len(value.len() as u64) + body.len());
-    put_varint(&mut logged, value.len() as u64);
+fn logged_form(original_len: usize, body: &[u8]) -> Bytes {
+    let mut logged = BytesMut::with_capacity(varint_len(original_len as u64) + body.len());
+    put_varint(&mut logged, original_len as u64);
     logged.put_slice(body);
     logged.freeze()
 }

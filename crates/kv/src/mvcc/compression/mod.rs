@@ -9,6 +9,8 @@
 
 mod command;
 
+pub use command::Compressor;
+
 use crate::types::limits::COMPRESSED_VALUE_BYTES_MIN;
 use std::cell::RefCell;
 use zstd::zstd_safe::{CCtx, CDict, DCtx, DDict};

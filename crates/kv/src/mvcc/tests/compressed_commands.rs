@@ -4,7 +4,7 @@ use super::compression::stored;
 use super::*;
 use crate::Request;
 use crate::codec::command::{decode_proposal, encode_request};
-use crate::types::limits::COMPRESSED_COMMAND_BYTES_MAX;
+use crate::types::limits::{COMPRESSED_COMMAND_BYTES_MAX, COMPRESSION_STEP_BYTES, EXPANSION_MAX};
 use crate::types::{AnyCommand, RequestId, summary};
 use quorate_engine::codec::varint::put_varint;
 
@@ -39,7 +39,63 @@ fn writes() -> Vec<Command> {
         put("a", &text(1)),
         Command::Txn(TxnRequest { failure: vec![op("never", &text(3))], ..then(mixed) }),
         Command::Put(PutRequest { prev_kv: true, ..put_request("b", &text(4)) }),
+        put("large", &text(5).repeat(600)),
+        large_txn(),
     ]
+}
+
+/// Returns a txn of 100 values, of which four fill a step.
+fn large_txn() -> Command {
+    let value = |number| text(number).repeat(21)[..COMPRESSION_STEP_BYTES / 4].to_owned();
+    let op = |number| RequestOp::Put(put_request(&format!("k{number}"), &value(number)));
+    Command::Txn(then((0..100).map(op).collect()))
+}
+
+#[test]
+fn a_large_write_is_compressed_in_steps() {
+    let mut write = large_txn();
+    let mut compressor = Compressor::default();
+
+    for _ in 1..25 {
+        assert!(!compressor.advance(&mut write));
+        assert!(matches!(write, Command::Txn(_)));
+    }
+    assert!(compressor.advance(&mut write));
+    assert!(matches!(write, Command::Compressed(_)));
+    assert_eq!(write.decompressed(), large_txn());
+}
+
+#[test]
+fn a_large_compressed_txn_is_applied_in_as_many_steps() {
+    let steps = |write: Command| {
+        let mut keyspace = Fixture::new().keyspace;
+        let at = ApplyContext { index: LogIndex(1), term: Term(1) };
+        (1..).find(|_| keyspace.apply_step(None, &write, &at, 90).unwrap().is_some())
+    };
+
+    assert_eq!(steps(large_txn()), Some(10));
+    assert_eq!(steps(compress(&large_txn(), usize::MAX)), Some(10));
+}
+
+#[test]
+fn an_unwatched_large_value_is_counted_but_not_decompressed() {
+    let mut fixture = Fixture::new();
+    fixture.keyspace.count_saved_bytes();
+    fixture.keyspace.set_watched(false);
+
+    let applied = fixture.apply(&compress(&put("a", &"x".repeat(1 << 20)), usize::MAX));
+    assert!(applied.events[0].kv.value == vec![0; 1 << 20]);
+}
+
+#[test]
+fn a_command_takes_bytes_in_proportion_to_what_it_expands_to() {
+    let write = compress(&put("a", &"x".repeat(1 << 20)), usize::MAX);
+    let encoded = encode_request(ID, None, &write);
+
+    let least = (1 << 20) / EXPANSION_MAX;
+    assert!((least..least + 32).contains(&encoded.len()));
+    assert_eq!(through_log(&write), Some(write));
+    assert!(decode_proposal(&encoded.slice(..encoded.len() - 1)).is_err());
 }
 
 #[test]
