@@ -9,7 +9,6 @@
 use super::deferred_range::DeferredRange;
 use super::delete::defers_prev_kvs;
 use super::error::ReadError;
-use super::key::lease_key;
 use super::range::TreeReader;
 use super::range_read::{RangeRead, Source};
 use super::txn_plan::{CompareEvaluator, Plan, taken};
@@ -20,7 +19,6 @@ use crate::types::command::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 #[cfg(any(test, feature = "inside"))]
 use crate::types::reply::Reply;
 use crate::types::reply::{ReplyOp, TxnReply};
-use quorate_storage::btree::View;
 
 impl TreeReader {
     /// Checks everything that could fail in the selected branches, before any operation runs. A
@@ -56,18 +54,6 @@ impl TreeReader {
             r if r < self.compact_revision => Err(ApiError::Compacted),
             _ => Ok(()),
         }
-    }
-
-    fn put_may_run(&self, leases: &View, request: &PutRequest) -> Result<(), ReadError> {
-        if (request.ignore_value || request.ignore_lease)
-            && self.by_key.get(&request.key)?.is_none_or(|item| !item.live)
-        {
-            return Err(ApiError::KeyNotFound.into());
-        }
-        if !request.lease.is_none() && leases.get(&lease_key(request.lease))?.is_none() {
-            return Err(ApiError::LeaseNotFound.into());
-        }
-        Ok(())
     }
 }
 
@@ -154,16 +140,28 @@ impl Write<'_> {
     }
 
     fn plan(&mut self, txn: &TxnRequest) -> Result<Option<Plan>, ReadError> {
-        // These read views must be dropped before the first write. While a view exists, a write
+        // This read view must be dropped before the first write. While a view exists, a write
         // must copy each B+tree node that the view refers to instead of changing it in place.
         let reads = self.keyspace.reads(self.visible_revision());
-        let leases = self.keyspace.leases.view();
         let planner = &mut self.state.position.txn.planner;
         let Some(plan) = planner.advance(&reads, txn, &mut 0, &mut self.budget)? else {
             return Ok(None);
         };
-        reads.preflight(txn, &plan, &|request| reads.put_may_run(&leases, request))?;
+        reads.preflight(txn, &plan, &|request| self.check_put_in_txn(request))?;
         Ok(Some(plan))
+    }
+
+    /// Like `check_put`, but as in etcd a missing key is reported before a missing lease.
+    fn check_put_in_txn(&self, request: &PutRequest) -> Result<(), ReadError> {
+        if (request.ignore_value || request.ignore_lease)
+            && self.keyspace.by_key.get(&request.key)?.is_none_or(|item| !item.live)
+        {
+            return Err(ApiError::KeyNotFound.into());
+        }
+        if !request.lease.is_none() && !self.keyspace.has_lease(request.lease)? {
+            return Err(ApiError::LeaseNotFound.into());
+        }
+        Ok(())
     }
 
     /// Runs the operations of the selected branches, and appends their replies to `replies`. Skips

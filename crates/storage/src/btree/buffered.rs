@@ -82,10 +82,10 @@ impl Buffered {
         was_live: bool,
     ) -> Result<(), StorageError> {
         if was_live && live && self.tree.bytes() > self.buffer_bytes / 2 {
-            self.buffer.put(key, value, true)?;
+            self.buffer.set(key, &value, true)?;
             return self.sweep();
         }
-        if self.tree.put(key, value, live)?.is_some_and(|old| old.live) {
+        if self.tree.set(key, &value, live)? {
             self.buffer.remove(key)?;
         }
         Ok(())
@@ -110,8 +110,8 @@ impl Buffered {
                 None => self.first_from(b"")?.unwrap_or_default(),
             };
             let buffered = self.buffer.remove(&self.sweep_key)?.ok_or_else(|| self.damaged())?;
-            let old = self.tree.put(&self.sweep_key, buffered.value, true)?;
-            self.expect_live(old)?;
+            let was_live = self.tree.set(&self.sweep_key, &buffered.value, true)?;
+            self.expect_live(was_live)?;
         }
         Ok(())
     }
@@ -131,13 +131,13 @@ impl Buffered {
             (self.buffer.view().cursor_once(), self.tree.view().finder());
         cursor.seek_first()?;
         while let Some((key, _, live)) = cursor.next()? {
-            self.expect_live(main_finder.get(&key)?.filter(|_| live))?;
+            self.expect_live(main_finder.get(&key)?.is_some_and(|item| item.live) && live)?;
         }
         Ok(())
     }
 
-    fn expect_live(&self, replaced: Option<Item>) -> Result<(), StorageError> {
-        replaced.filter(|item| item.live).map(drop).ok_or_else(|| self.damaged())
+    fn expect_live(&self, is_live: bool) -> Result<(), StorageError> {
+        if is_live { Ok(()) } else { Err(self.damaged()) }
     }
 
     fn damaged(&self) -> StorageError {

@@ -27,6 +27,7 @@ use super::checkpoint_tree::{Diff, Walk};
 use super::delete;
 use super::inline;
 use super::insert;
+use super::lookup::ValueMode;
 use super::loose::LoosePages;
 use super::meta::Meta;
 use super::node::{Child, Root, stored_root};
@@ -35,6 +36,7 @@ use super::pager::unless_damaged;
 use super::reclaim;
 use super::relocate;
 use super::store::{Store, StoreInner};
+use super::trail::Trail;
 use super::view::View;
 use super::writer::RunWriter;
 use crate::types::map::Set;
@@ -506,7 +508,9 @@ impl CheckpointJob {
     }
 
     fn put(&mut self, store: &StoreInner, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        let put = insert::put(&store.pager, &mut self.catalogue.root, key, value, false);
+        let root = &mut self.catalogue.root;
+        let trail = Trail::default();
+        let put = insert::put(&store.pager, root, key, value, false, &trail, ValueMode::Omit);
         self.note_damage(store, put)
     }
     fn remove(&mut self, store: &StoreInner, key: &[u8]) -> Result<(), StorageError> {

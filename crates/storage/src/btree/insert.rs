@@ -9,8 +9,9 @@
 
 use super::lookup::{ValueMode, item};
 use super::node::{Child, Item, Node, Root, make_mut};
-use super::page::{ChildRecord, HEADER_BYTES, PAGE_BYTES, Slotted};
+use super::page::{ChildRecord, HEADER_BYTES, PAGE_BYTES, Slotted, floor};
 use super::pager::Pager;
+use super::trail::Trail;
 use crate::types::StorageError;
 use std::sync::Arc;
 
@@ -29,20 +30,25 @@ struct Put<'a> {
     key: &'a [u8],
     value: &'a [u8],
     live: bool,
+    trail: &'a Trail,
+    mode: ValueMode,
     old: Option<Item>,
     /// Net change in the tree's page count caused by this put, including any nodes created by
     /// splits.
     grown: i64,
 }
 
+/// Returns the replaced item, with its value as `mode` asks.
 pub(super) fn put(
     pager: &Pager,
     root: &mut Root,
     key: &[u8],
     value: &[u8],
     live: bool,
+    trail: &Trail,
+    mode: ValueMode,
 ) -> Result<Option<Item>, StorageError> {
-    let mut op = Put { pager, key, value, live, old: None, grown: 0 };
+    let mut op = Put { pager, key, value, live, trail, mode, old: None, grown: 0 };
     let Some(mut node) = pager.root(root)? else {
         let mut body = Slotted::with_capacity(
             (HEADER_BYTES + Slotted::cost_of(key.len(), value.len())).next_multiple_of(64),
@@ -99,16 +105,16 @@ impl Put<'_> {
     fn put_in_leaf(&mut self, slot: &mut Arc<Node>, edge: bool) -> Vec<Sibling> {
         let mut max = self.pager.shape.max_bytes(0);
         let body = &slot.body;
-        let found = body.search(self.key);
+        let found = self.trail.follow(body, 0, self.key);
         let cost = Slotted::cost_of(self.key.len(), self.value.len());
         let is_append = edge && found == Err(body.len());
         if is_append && body.used_bytes() + cost > max && wastes_space(body) {
             max = self.pager.shape.appended_leaf_bytes;
         }
         if is_append && body.used_bytes() + cost > max {
-            let max = self.pager.shape.max_bytes(0);
             let separator = separator(body.key(body.len() - 1), self.key);
-            let mut body = Slotted::with_capacity((HEADER_BYTES + 4 * cost).min(max));
+            // The appends that have filled one leaf will fill the next.
+            let mut body = Slotted::with_capacity(self.pager.shape.leaf_bytes);
             body.push(self.key, self.value, self.live);
             self.grown += i64::from(body.pages());
             let node = Arc::new(Node::dirty(0, body, Vec::new(), &self.pager.counters));
@@ -118,7 +124,7 @@ impl Put<'_> {
         let before = node.body.pages();
         let fits = match found {
             Ok(i) => {
-                self.old = Some(item(node, i, ValueMode::Copy));
+                self.old = Some(item(node, i, self.mode));
                 node.body.try_replace(i, self.value, self.live, max)
             }
             Err(i) => node.body.try_insert(i, self.key, self.value, self.live, max),
@@ -168,7 +174,7 @@ impl Put<'_> {
         slot: &mut Arc<Node>,
         edge: bool,
     ) -> Result<Vec<Sibling>, StorageError> {
-        let i = slot.body.child_for(self.key);
+        let i = floor(self.trail.follow(&slot.body, slot.level, self.key));
         let edge = edge && i + 1 == slot.body.len();
         let node = self.pager.parent_mut(slot, i)?;
         let child = node.children[i].as_mut().expect("the child is in memory");

@@ -1,8 +1,11 @@
 //! Point lookups, and counting live entries from subtree counts.
 
 use super::node::{Item, Node};
+use super::page::floor;
 use super::pager::Pager;
+use super::trail::Trail;
 use crate::types::StorageError;
+use bytes::Bytes;
 use quorate_raft::buggify;
 
 /// Whether a value is returned as a slice of its node or as a copy.
@@ -13,6 +16,8 @@ pub(super) enum ValueMode {
     /// Return a copy of the value. The tree's writer uses this mode, because while a slice of a
     /// node exists, changing that node requires copying all of it.
     Copy,
+    /// Return an empty value, for a caller that needs only the `live` flag.
+    Omit,
 }
 
 /// Maximum size in bytes of a value that `ValueMode::Copy` copies. A larger value is returned as a
@@ -21,11 +26,15 @@ pub(super) enum ValueMode {
 const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {
-    let value = node.body.value(i);
-    let copy = mode == ValueMode::Copy
-        && node.written().is_none()
-        && value.len() <= buggify::limit("value-copy", COPY_BYTES_MAX, 8);
-    let value = if copy { value.to_vec().into() } else { node.body.value_shared(i) };
+    let is_worth_copying = || {
+        node.written().is_none()
+            && node.body.value(i).len() <= buggify::limit("value-copy", COPY_BYTES_MAX, 8)
+    };
+    let value = match mode {
+        ValueMode::Omit => Bytes::new(),
+        ValueMode::Copy if is_worth_copying() => Bytes::copy_from_slice(node.body.value(i)),
+        ValueMode::Copy | ValueMode::Slice => node.body.value_shared(i),
+    };
     Item { value, live: node.body.is_live(i) }
 }
 
@@ -35,15 +44,28 @@ pub(super) fn get(
     key: &[u8],
     mode: ValueMode,
 ) -> Result<Option<Item>, StorageError> {
+    get_marking(pager, node, key, mode, &Trail::default())
+}
+
+/// Like `get`, and leaves the positions on the way in `trail`.
+pub(super) fn get_marking(
+    pager: &Pager,
+    node: &Node,
+    key: &[u8],
+    mode: ValueMode,
+    trail: &Trail,
+) -> Result<Option<Item>, StorageError> {
+    let found = trail.mark(&node.body, node.level, key);
     if node.is_leaf() {
-        return Ok(node.body.search(key).ok().map(|i| item(node, i, mode)));
+        return Ok(found.ok().map(|i| item(node, i, mode)));
     }
-    let i = node.body.child_for(key);
+
+    let i = floor(found);
     match node.child_in_memory(i) {
-        Some(child) => get(pager, child, key, mode),
+        Some(child) => get_marking(pager, child, key, mode, trail),
         None => {
             let child = pager.load(&node.body.record(i).page, node.level - 1)?;
-            get(pager, &child, key, mode)
+            get_marking(pager, &child, key, mode, trail)
         }
     }
 }

@@ -153,6 +153,7 @@ mod spill;
 mod store;
 #[cfg(test)]
 mod tests;
+mod trail;
 mod tree;
 mod verify;
 mod view;

@@ -311,13 +311,24 @@ impl Slotted {
         Err(low)
     }
 
+    /// Returns the result of `search` if `key` is key `i`, or lies between that and the next one.
+    pub fn search_at(&self, i: usize, key: &[u8]) -> Option<Result<usize, usize>> {
+        if i >= self.count {
+            return None;
+        }
+
+        let next = i + 1;
+        match key.cmp(self.key(i)) {
+            Ordering::Equal => Some(Ok(i)),
+            Ordering::Greater if next == self.count || key < self.key(next) => Some(Err(next)),
+            Ordering::Greater | Ordering::Less => None,
+        }
+    }
+
     /// Returns the position of the child whose key range contains `key`. An inner node's keys are
     /// lower bounds, and the first one is empty.
     pub fn child_for(&self, key: &[u8]) -> usize {
-        match self.search(key) {
-            Ok(i) => i,
-            Err(i) => i.saturating_sub(1),
-        }
+        floor(self.search(key))
     }
 
     fn edit<R>(&mut self, change: impl FnOnce(&mut [u8]) -> R) -> R {
@@ -426,31 +437,55 @@ impl Slotted {
             self.set_live(i, live);
             return true;
         }
-        let old = self.entry_cost(i) - SLOT_BYTES;
-        // Copy the key. A slice would share the node's buffer, and the edit below would then have
-        // to copy the whole buffer.
-        let key = self.key(i).to_vec();
-        let size = entry_bytes(key.len(), value.len());
+
+        let old = to - self.start(i);
+        let size = entry_bytes(self.key(i).len(), value.len());
         assert!(self.heap + size < LIVE as usize, "a node of 2 GiB");
         if self.count == 1 {
             // The node has one entry, whose old value may have needed a very large buffer, so
             // allocate a new buffer of the right size.
             let bytes = HEADER_BYTES + SLOT_BYTES + size;
             let mut fresh = Slotted::with_capacity(bytes.next_multiple_of(64).min(max).max(bytes));
-            fresh.push(&key, value, live);
+            fresh.push(self.key(i), value, live);
             *self = fresh;
             return true;
         }
-        // Check that the new value fits before changing anything. Then remove the old entry before
-        // inserting the new one. If the insert has to compact the buffer, it can then reuse the old
-        // entry's bytes, and does not copy the old entry's slot.
         if self.used_bytes() - old + size > max {
             return false;
         }
+
+        if HEADER_BYTES + SLOT_BYTES * self.count + self.heap + size <= self.buf.len() {
+            self.rewrite(i, value);
+            self.heap += size;
+            self.dead += old;
+            self.set_live(i, live);
+            return true;
+        }
+
+        // The buffer has to be compacted, which can reuse the old entry's bytes if it is removed first.
+        // A slice of the key would share the buffer, and the edits would then have to copy all of it.
+        let key = self.key(i).to_vec();
         self.remove(i);
         let inserted = self.try_insert(i, &key, value, live, max);
         assert!(inserted, "an entry that was measured to fit does not");
         true
+    }
+
+    /// Writes key `i` with `value` into the free space below the heap, and points slot `i` to it.
+    fn rewrite(&mut self, i: usize, value: &[u8]) {
+        let start = self.start(i);
+        let (key_len, key_at) = get_len(&self.buf, start);
+        let prefixed_key = start..key_at + key_len;
+        let distance = self.heap + entry_bytes(key_len, value.len());
+        let slot = distance as u32 | (self.slot(i) & LIVE);
+
+        self.edit(|buf| {
+            let at = buf.len() - distance;
+            let value_at = put_len(buf, at + prefixed_key.len(), value.len());
+            buf.copy_within(prefixed_key, at);
+            buf[value_at..][..value.len()].copy_from_slice(value);
+            set_slot(buf, i, slot);
+        });
     }
 
     pub fn set_live(&mut self, i: usize, live: bool) {
@@ -609,6 +644,11 @@ impl Slotted {
         }
         Ok(Slotted { buf, count, heap, dead: 0, live })
     }
+}
+
+/// Returns the position of the last key that is not above the key of a search, or 0 if there is none.
+pub(super) fn floor(found: Result<usize, usize>) -> usize {
+    found.unwrap_or_else(|i| i.saturating_sub(1))
 }
 
 /// Returns the reference and the level that a node's unvalidated header claims. The reference has no

@@ -7,6 +7,7 @@ use super::loose::LoosePages;
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::PAGE_BYTES;
 use super::store::Store;
+use super::trail::Trail;
 use super::view::View;
 use super::{delete, inline, insert, pack, relocate, spill};
 use crate::types::{GroupId, StorageError};
@@ -28,6 +29,7 @@ pub struct Tree {
     root: Root,
     /// Pages that a bulk loader or `spill` wrote, and that are not yet part of a checkpoint.
     loose: Vec<Arc<LoosePages>>,
+    trail: Trail,
 }
 
 impl Store {
@@ -68,7 +70,7 @@ impl Tree {
         root: Root,
         loose: Vec<Arc<LoosePages>>,
     ) -> Tree {
-        Tree { store, group, kind, root, loose }
+        Tree { store, group, kind, root, loose, trail: Trail::default() }
     }
 
     /// Returns the group that the tree belongs to.
@@ -100,12 +102,15 @@ impl Tree {
 
     /// Looks up `key` in the tree's current state.
     pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        let pager = self.store.pager();
+        let get = |root: &Node| lookup::get_marking(pager, root, key, ValueMode::Copy, &self.trail);
+
         match &self.root.child {
             None => Ok(None),
-            Some(Child::Mem(node)) => lookup::get(self.store.pager(), node, key, ValueMode::Copy),
+            Some(Child::Mem(node)) => get(node),
             Some(Child::Page(_) | Child::Inline(_)) => {
-                let node = self.store.pager().root(&self.root)?.expect("the tree is not empty");
-                lookup::get(self.store.pager(), &node, key, ValueMode::Copy)
+                let node = pager.root(&self.root)?.expect("the tree is not empty");
+                get(&node)
             }
         }
     }
@@ -119,8 +124,25 @@ impl Tree {
         value: Bytes,
         live: bool,
     ) -> Result<Option<Item>, StorageError> {
+        self.insert(key, &value, live, ValueMode::Copy)
+    }
+
+    /// Like `put`, but returns only whether it has replaced a live entry.
+    #[doc(hidden)]
+    pub fn set(&mut self, key: &[u8], value: &[u8], live: bool) -> Result<bool, StorageError> {
+        Ok(self.insert(key, value, live, ValueMode::Omit)?.is_some_and(|old| old.live))
+    }
+
+    fn insert(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        live: bool,
+        mode: ValueMode,
+    ) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
-        let old = insert::put(self.store.pager(), &mut self.root, key, &value, live)?;
+        let pager = self.store.pager();
+        let old = insert::put(pager, &mut self.root, key, value, live, &self.trail, mode)?;
         self.record_growth(before);
         Ok(old)
     }

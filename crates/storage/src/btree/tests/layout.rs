@@ -45,6 +45,11 @@ proptest! {
                     let found = node.search(&key);
                     let place = model.binary_search_by(|entry| entry.0.cmp(&key));
                     prop_assert_eq!(found, place);
+                    for guess in 0..=node.len() {
+                        let is_right = place == Ok(guess) || place == Err(guess + 1);
+                        prop_assert_eq!(node.search_at(guess, &key), is_right.then_some(place));
+                    }
+
                     let before = node.used_bytes();
                     match place {
                         Ok(i) => {
