@@ -1,4 +1,4 @@
-//! The commands of one command batch, as `ApplyHooks::apply_commands` gets them.
+//! The commands of one log entry, as `ApplyHooks::apply_commands` gets them.
 
 use super::{AppliedEntry, BatchBuilder};
 use crate::codec::{Reader, command_batch};

@@ -115,7 +115,7 @@ impl<M: StateMachine> GroupState<M> {
         Ok((Progress::AppliedLarge, reply))
     }
 
-    /// Applies an entry of several commands, or the next of them if the entry is large.
+    /// Applies all commands of an entry, or the next of them if the entry is large.
     pub(super) fn run_command_batch(
         &mut self,
         entry: &Entry,

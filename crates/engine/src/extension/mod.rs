@@ -21,6 +21,8 @@ mod core;
 pub mod opener;
 mod plain;
 
+#[doc(hidden)]
+pub use self::core::CheckedCommand;
 pub use self::core::CoreHooks;
 pub use apply::{ApplyHooks, Compaction};
 

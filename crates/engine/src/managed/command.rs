@@ -21,6 +21,7 @@ use crate::codec::proposal::{
 };
 use crate::codec::varint::{put_varint, varint_len};
 use crate::codec::{DecodeError, Reader};
+use crate::types::version::ClusterVersion;
 use crate::types::{Payload, Proposal, RequestId};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::cmp::max_by_key;
@@ -139,17 +140,38 @@ impl<C: std::fmt::Debug> std::fmt::Debug for Command<C> {
     }
 }
 
-impl Command {
-    /// Returns the digest of a command in a session, if decoding could not compute it. That needs cluster
-    /// version 5.
-    pub(super) fn explicit_digest(&self) -> Option<u32> {
+impl<C: AsRef<[u8]>> Command<C> {
+    /// Returns the oldest cluster version at which every member can apply this command.
+    #[inline]
+    pub(super) fn min_version(&self) -> ClusterVersion {
+        if self.explicit_digest().is_some() {
+            return ClusterVersion::V5;
+        }
+        if self.stamp.epoch > 0 || matches!(self.operation, Operation::CloseSession { .. }) {
+            return ClusterVersion::V4;
+        }
+        if self.is_plain() { ClusterVersion::V1 } else { ClusterVersion::V3 }
+    }
+
+    /// Returns the digest of a command in a session, if decoding could not compute it.
+    fn explicit_digest(&self) -> Option<u32> {
         let Operation::ApplyOnce { digest, command, .. } = &self.operation else { return None };
-        (*digest != 0 && *digest != crc32(command)).then_some(*digest)
+        (*digest != 0 && *digest != crc32(command.as_ref())).then_some(*digest)
     }
 
     /// Returns whether every release of the engine can decode this command.
-    pub(super) fn is_plain(&self) -> bool {
+    fn is_plain(&self) -> bool {
         self.stamp == Stamp::NONE && matches!(self.operation, Operation::Apply(_))
+    }
+}
+
+impl Command {
+    /// Returns whether `proposal` has the tag of such a command, and so is no cluster command.
+    #[inline]
+    pub(super) fn is_in(proposal: &Bytes) -> bool {
+        let r = &mut Reader::new(proposal);
+        matches!(decode_header(r), Ok((FORMAT, _)))
+            && matches!(r.u8("command tag"), Ok(MACHINE_COMMAND | STAMPED))
     }
 
     pub(super) fn encode(&self, id: RequestId) -> Bytes {

@@ -203,33 +203,27 @@ impl<M: StateMachine> Core<M> {
 
     fn admits_batch(&self, data: &Bytes) -> bool {
         let version_max = self.upgrade.forwarded_version_max(&self.facts);
-        let is_admitted = |data| {
-            let Ok(proposal) = M::Extension::decode(&data) else { return false };
-            let Payload::Machine(command) = proposal.payload else { return false };
-
-            self.extension.may_batch(&command)
-                && self.extension.checked_growth(&command).is_some()
-                && M::Extension::min_version(&command) <= version_max
+        let is_admitted = |proposal| {
+            let checked = self.extension.check_command(proposal);
+            checked.is_some_and(|command| command.may_batch && command.min_version <= version_max)
         };
 
-        command_batch::MIN_VERSION <= version_max && command_batch::proposals(data).all(is_admitted)
+        command_batch::MIN_VERSION <= version_max && command_batch::readers(data).all(is_admitted)
     }
 
     fn admits_proposal(&mut self, from: NodeId, data: &Bytes) -> bool {
-        let version = match M::Extension::decode(data).map(|proposal| proposal.payload) {
-            Ok(Payload::Cluster(command)) => {
-                self.membership.note_proposal(&command);
-                Some(command.min_version())
+        let version = if let Some(command) = self.extension.check_command(Reader::new(data)) {
+            Some(command.min_version)
+        } else if let Ok(Payload::Cluster(command)) =
+            M::Extension::decode(data).map(|it| it.payload)
+        {
+            self.membership.note_proposal(&command);
+            Some(command.min_version())
+        } else {
+            if let Ok((_, id)) = decode_header(&mut Reader::new(data)) {
+                M::Extension::on_undecodable(self, from, id);
             }
-            Ok(Payload::Machine(command)) if self.extension.checked_growth(&command).is_some() => {
-                Some(M::Extension::min_version(&command))
-            }
-            _ => {
-                if let Ok((_, id)) = decode_header(&mut Reader::new(data)) {
-                    M::Extension::on_undecodable(self, from, id);
-                }
-                None
-            }
+            None
         };
 
         let version_max = self.upgrade.forwarded_version_max(&self.facts);

@@ -2,15 +2,15 @@
 
 use crate::StateMachine;
 use crate::apply::checkpoint::root_held;
-use crate::codec::command_batch;
+use crate::codec::{Reader, command_batch};
 use crate::core::Core;
 use crate::core::action::{AnswerOf, Token};
 use crate::core::disk_space::{Pending, Verdict};
 use crate::core::effect::Effect;
 use crate::core::trim::Circumstances;
 use crate::effects::jobs::ApplyWorkerJob;
-use crate::extension::{ApplyHooks, CoreHooks};
-use crate::types::{Entry, EntryKind, Error, GroupId, LogIndex, Message, MessageBody, Payload};
+use crate::extension::CoreHooks;
+use crate::types::{Entry, EntryKind, Error, GroupId, LogIndex, Message, MessageBody};
 use bytes::Bytes;
 
 impl<M: StateMachine> Core<M> {
@@ -153,10 +153,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn adds_data(&self, proposal: &Bytes) -> bool {
-        M::Extension::decode(proposal).is_ok_and(|proposal| match &proposal.payload {
-            Payload::Machine(command) => self.extension.checked_growth(command) > Some(0),
-            Payload::Cluster(_) => false,
-        })
+        self.extension.check_command(Reader::new(proposal)).is_some_and(|it| it.growth > 0)
     }
 
     /// Handles a durable checkpoint. `held` has, for each group, the highest index that both of the

@@ -8,8 +8,7 @@
 //! and so at worst times out. A broken connection loses the newest commands, so that is rare.
 
 use super::Proposals;
-use crate::codec::proposal::decode_header;
-use crate::codec::{Reader, command_batch};
+use crate::codec::command_batch;
 use crate::core::action::INTERNAL_SEQ;
 use crate::core::facts::Facts;
 use crate::types::{NodeId, RequestId, Term};
@@ -163,11 +162,8 @@ impl<Q, A> Proposals<Q, A> {
         attempt: (Term, Sending),
         data: &Bytes,
     ) -> bool {
-        let id_of = |data: Bytes| decode_header(&mut Reader::new(&data)).ok().map(|(_, id)| id);
-        let ids = command_batch::proposals(data).filter_map(id_of);
-
         let mut is_new = true;
-        for id in ids {
+        for id in command_batch::request_ids(data) {
             is_new &= self.admit_request(facts, from, attempt, id);
         }
         is_new

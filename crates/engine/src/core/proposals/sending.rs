@@ -11,8 +11,7 @@
 
 use super::Proposals;
 use super::request::{RequestKind, Stage};
-use crate::codec::proposal::decode_header;
-use crate::codec::{Reader, command_batch};
+use crate::codec::command_batch;
 use crate::core::decision::{Decision, Decisions};
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
@@ -214,8 +213,7 @@ impl<Q, A> Proposals<Q, A> {
         out: &mut Decisions,
     ) {
         let is_load = reason == Dropped::TooMany;
-        let id_of = |data: Bytes| decode_header(&mut Reader::new(&data)).ok().map(|(_, id)| id);
-        let ids: Vec<RequestId> = command_batch::proposals(&data).filter_map(id_of).collect();
+        let ids: Vec<RequestId> = command_batch::request_ids(&data).collect();
 
         if ids.iter().any(|id| id.origin != facts.config.origin) {
             // Raft does not return the stamps. This member has led since before this iteration's
