@@ -227,7 +227,8 @@ impl Host {
         self.stepped.shrink_to(2 * self.awake.len());
         self.slots.evict(|_, slot| {
             let last = slot.replica.last();
-            if slot.idle_ticks.is_some() || (slot.durable, slot.durable_commit) != (last, last) {
+            let is_durable = (slot.durable, slot.durable_commit) == (last, last);
+            if slot.idle_ticks.is_some() || !is_durable || slot.part.is_some() {
                 return None;
             }
             let replica = slot.replica.evict(&mut voters)?;
