@@ -239,6 +239,7 @@ impl<M: StateMachine> Live<M> {
         let store_options = config.store;
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;
+        member.core.list_every_step();
         member.state.bounds = plan.state_bounds();
         // In a third of the seeds, the scrubber checks the member's files for damage all the time.
         // In the other seeds, damage is found only when the member reads the damaged data.

@@ -47,8 +47,8 @@ pub enum Effect<M: StateMachine> {
     Roles {
         /// The changes of leader, role or term.
         roles: Vec<SoftState>,
-        /// The groups whose Raft state may have changed in this iteration, with their commit
-        /// indexes.
+        /// The groups whose `Stepped` has changed in this iteration, and those that this member
+        /// leads alone if they were stepped.
         stepped: BTreeMap<GroupId, Stepped>,
     },
     /// Send a message to a peer.
@@ -139,7 +139,7 @@ impl<M: StateMachine> Effect<M> {
 /// `Effect::Wake` comes last, because waking thousands of watchers is slow and must not delay the
 /// answers.
 pub fn publish<M: StateMachine>(batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
-    let mut effects = Vec::with_capacity(6 + batch.results.len());
+    let mut effects = Vec::new();
     publish_into(batch, &mut effects);
     effects
 }
@@ -151,6 +151,8 @@ pub fn publish_into<M: StateMachine>(
     effects: &mut Vec<Effect<M>>,
 ) {
     let (group, applied) = (batch.group, batch.index);
+    effects.reserve(5 + batch.results.len());
+
     effects.push(Effect::View { group, applied, view: batch.view.clone() });
     effects.push(Effect::Pressure(batch.pressure));
     M::Extension::publish(&mut batch, effects);

@@ -61,8 +61,10 @@ pub struct Host {
     awake: Map<GroupId, u64>,
     /// The number of the latest tick.
     ticks: u64,
-    /// The groups that were stepped since the last `take_stepped`.
+    /// The groups for the next `take_stepped`.
     stepped: Vec<(GroupId, Stepped)>,
+    /// Whether that also has the groups whose `Stepped` is the same as before.
+    pub(crate) lists_every_step: bool,
     /// The groups with committed entries that are not yet handed out for applying.
     waiting: Vec<GroupId>,
     /// Empty between steps, and kept for its capacity.
@@ -95,6 +97,7 @@ impl Host {
             awake: Map::default(),
             ticks: 0,
             stepped: Vec::new(),
+            lists_every_step: false,
             waiting: Vec::new(),
             effects: Effects::new(),
             output: HostOutput::default(),
@@ -122,7 +125,7 @@ impl Host {
         self.awake.insert(group, 0);
         let slot = Slot::new(boot.hard, Replica::new(config, boot), sizes);
         let mut slot = Slot { idle_ticks: Some(0), ..slot };
-        slot.note_step(group, &mut self.stepped);
+        slot.note_step(group, &mut self.stepped, true);
         self.slots.insert(group, slot);
     }
 
@@ -271,8 +274,8 @@ impl Host {
         self.with_replica(group, |replica, effects| replica.discard_damaged(from, effects));
     }
 
-    /// Takes the groups whose Raft state may have changed since the last call. A tick or an
-    /// incoming message does not count as a change if its only effect was to send messages.
+    /// Takes the groups whose `Stepped` has changed since the last call. One that this node leads alone
+    /// is listed after any step, except for a tick or a message whose only effect was to send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         // A replica that was created or loaded again is listed twice, and its last state wins.
         self.stepped.drain(..).collect()

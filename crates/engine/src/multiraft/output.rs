@@ -64,7 +64,7 @@ pub struct SoftState {
 }
 
 /// A summary of a replica after its last step, which saves callers a lookup of the replica.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stepped {
     /// The replica's commit index.
     pub commit: LogIndex,

@@ -128,6 +128,14 @@ impl<M: StateMachine> Core<M> {
         self.early_apply.is_allowed = true;
     }
 
+    /// Makes `Effect::Roles` list every group whose Raft state may have changed in any way, so that a
+    /// simulator can check those.
+    #[cfg(feature = "inside")]
+    #[doc(hidden)]
+    pub fn list_every_step(&mut self) {
+        self.facts.host.lists_every_step = true;
+    }
+
     /// Advances the core's clock. The driver must call this at the start of every iteration, not
     /// only on ticks. Otherwise a timer that starts after a pause would use a stale clock and
     /// fire early.
@@ -361,17 +369,28 @@ impl<M: StateMachine> Core<M> {
             self.carry_out();
         }
 
-        let mut effects = std::mem::take(&mut self.out);
-        self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
-        effects.extend(stop_reason.map(Effect::Stop));
-        if !effects.is_empty() || !self.roles.is_empty() {
-            let roles = std::mem::take(&mut self.roles);
-            effects.push(Effect::Roles { roles, stepped: self.facts.host.take_stepped() });
+        self.out.extend(stop_reason.map(Effect::Stop));
+        self.check();
+        self.take_effects()
+    }
+
+    /// Returns the iteration's effects in the order of `Effect::sort_key`.
+    fn take_effects(&mut self) -> Vec<Effect<M>> {
+        let mut unsorted = std::mem::take(&mut self.out);
+        let count = self.outbox.len() + unsorted.len();
+        if count == 0 && self.roles.is_empty() {
+            return Vec::new();
         }
 
-        // Effects are large, and this sort moves each of them only once.
-        effects.sort_by_cached_key(Effect::sort_key);
-        self.check();
+        let mut effects = Vec::with_capacity(1 + count);
+        let roles = std::mem::take(&mut self.roles);
+        effects.push(Effect::Roles { roles, stepped: self.facts.host.take_stepped() });
+        self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
+
+        // Effects are large and have few ranks, so this moves them less often than a sort would.
+        while let Some(rank) = unsorted.iter().map(Effect::sort_key).min() {
+            effects.extend(unsorted.extract_if(.., |effect| effect.sort_key() == rank));
+        }
         effects
     }
 

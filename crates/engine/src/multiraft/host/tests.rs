@@ -129,6 +129,25 @@ fn a_quiesced_replica_is_evicted_once_its_commit_index_is_durable() {
 }
 
 #[test]
+fn a_stepped_group_is_listed_only_if_it_is_new_or_its_commit_index_has_changed() {
+    let listed = |host: &mut Host| host.take_stepped().get(&GROUP).map(|it| it.commit);
+    let mut host = follower();
+    assert_eq!(listed(&mut host), Some(BOOT_INDEX));
+
+    append(&mut host, BOOT_INDEX);
+    persist(&mut host);
+    assert_eq!(listed(&mut host), None);
+
+    receive(&mut host, MessageBody::Heartbeat { commit: FIRST, context: 0 });
+    assert_eq!(listed(&mut host), Some(FIRST));
+
+    host.lists_every_step = true;
+    assert_eq!(handed_out(&mut host), [FIRST]);
+    host.applied(GROUP, FIRST, Vec::new());
+    assert_eq!(listed(&mut host), Some(FIRST));
+}
+
+#[test]
 fn a_removed_group_has_no_output() {
     let mut host = follower();
     append(&mut host, FIRST);
