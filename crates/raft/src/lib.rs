@@ -633,20 +633,19 @@ impl Effects {
     }
     /// Adds an effect, merging it with the previous one where possible: a newer hard state replaces
     /// an older one, and contiguous `Append`s or `Apply`s are joined.
-    #[inline]
-    pub fn push(&mut self, effect: Effect) {
-        match (self.0.last_mut(), effect) {
-            (Some(Effect::SaveHardState(old)), Effect::SaveHardState(new)) => *old = new,
-            (Some(Effect::Append(old)), Effect::Append(mut new)) if follows(old, &new) => {
-                old.append(&mut new);
+    #[inline(always)]
+    pub fn push(&mut self, mut effect: Effect) {
+        match (self.0.last_mut(), &mut effect) {
+            (Some(Effect::SaveHardState(old)), Effect::SaveHardState(new)) => *old = *new,
+            (Some(Effect::Append(old)), Effect::Append(new)) if follows(old, new) => {
+                old.append(new)
             }
-            (Some(Effect::Apply(old)), Effect::Apply(mut new)) if follows(old, &new) => {
-                old.append(&mut new);
-            }
-            (_, effect) => self.0.push(effect),
+            (Some(Effect::Apply(old)), Effect::Apply(new)) if follows(old, new) => old.append(new),
+            _ => self.0.push(effect),
         }
     }
     /// Removes and returns all effects, oldest first.
+    #[inline]
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.0.drain(..)
     }

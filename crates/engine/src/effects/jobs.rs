@@ -112,7 +112,7 @@ pub enum StoreJob {
     Offer(Pin),
     /// Like `Offer`, for a snapshot that ends with records.
     #[doc(hidden)]
-    OfferStreamed(Pin, RecordStream),
+    OfferStreamed(Box<(Pin, RecordStream)>),
     /// Answers a follower's request for a chunk of a Raft snapshot.
     Serve {
         /// The follower.

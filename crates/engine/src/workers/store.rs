@@ -163,7 +163,8 @@ impl StoreWorker {
                     self.server.offer(pin);
                     None
                 }
-                Some(StoreJob::OfferStreamed(pin, records)) => {
+                Some(StoreJob::OfferStreamed(offer)) => {
+ let (pin, records) = *offer;
                     self.server.offer_with(pin, Some(records));
                     None
                 }

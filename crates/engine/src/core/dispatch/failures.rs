@@ -54,7 +54,7 @@ impl<M: StateMachine> Core<M> {
 
         // The IDs of the applier's snapshots are odd.
         let pin = Pin { group, id: 2 * group.0, meta, trees: Vec::new() };
-        self.emit(Effect::Store(StoreJob::OfferStreamed(pin, items)));
+        self.emit(Effect::Store(StoreJob::OfferStreamed(Box::new((pin, items)))));
         self.repair.imports.begin(group, outcome);
     }
 }

@@ -51,7 +51,7 @@ impl<M: StateMachine> ApplyWorker<M> {
 
         let group = lent.group();
         let is_latest = self.held.end_hang(group, lent.ticket);
-        let is_load = matches!(lent.work, Work::Load(_));
+        let is_load = matches!(*lent.work, Work::Load(_));
         if is_latest && !self.held.contains(group) && self.applier.take_in(group, is_load) {
             // The jobs that were parked meanwhile must be queued before the rest of this one goes in front.
             self.follow_quarantines(effects);
@@ -59,7 +59,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             return Ok(true);
         }
 
-        if let Work::Pin { recipient, .. } = &mut lent.work {
+        if let Work::Pin { recipient, .. } = &mut *lent.work {
             recipient.take().map_or(Ok(()), |it| it.deliver(group, None, effects))?;
         }
         Ok(false)

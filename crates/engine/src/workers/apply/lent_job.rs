@@ -14,7 +14,8 @@ use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct LentJob<M: StateMachine> {
-    pub(super) work: Work<M>,
+    /// Boxed, because it is large and moved often.
+    pub(super) work: Box<Work<M>>,
     /// Tells the job from a later one of its group (`hangs`).
     pub(super) ticket: u64,
 }
@@ -63,7 +64,7 @@ impl<M: StateMachine> Work<M> {
 
 impl<M: StateMachine> LentJob<M> {
     pub fn run(&mut self) {
-        match &mut self.work {
+        match &mut *self.work {
             Work::Entries { loan, job, count, .. } => loan.apply(&job.entries[..*count]),
             Work::Compaction { loan, step, budget, part_max } => step.run(loan, *budget, *part_max),
             Work::Relocation { loan, step } => step.run(loan),
@@ -83,22 +84,22 @@ impl<M: StateMachine> LentJob<M> {
     }
 
     pub(crate) fn is_sync(&self) -> bool {
-        matches!(self.work, Work::Sync { .. })
+        matches!(*self.work, Work::Sync { .. })
     }
 
     /// Returns whether the job opens, syncs or pins a state machine, which may take long.
     pub(crate) fn may_block(&self) -> bool {
-        matches!(self.work, Work::Sync { .. } | Work::Pin { .. })
+        matches!(*self.work, Work::Sync { .. } | Work::Pin { .. })
             || self.work.loan().map_or(true, Loan::has_cluster_state)
     }
 
     pub fn applies_entries(&self) -> bool {
-        matches!(self.work, Work::Entries { .. })
+        matches!(*self.work, Work::Entries { .. })
     }
 
     #[cfg(feature = "inside")]
     pub fn is_compaction(&self) -> bool {
-        matches!(self.work, Work::Compaction { .. })
+        matches!(*self.work, Work::Compaction { .. })
     }
 
     #[cfg(feature = "inside")]

@@ -54,7 +54,7 @@ impl Recipient {
                 let meta = pin.meta.clone();
                 let offered = Event::SnapshotOffered { group, to, meta: meta.clone() };
                 let job = match records {
-                    Some(records) => StoreJob::OfferStreamed(pin, records),
+                    Some(records) => StoreJob::OfferStreamed(Box::new((pin, records))),
                     None => StoreJob::Offer(pin),
                 };
                 let ready = Action::SnapshotReady { group, to, meta };
