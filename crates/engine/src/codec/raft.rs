@@ -178,6 +178,7 @@ pub fn encode_message(message: &Message, out: &mut BytesMut) {
 }
 
 /// Decodes what `encode_message` wrote.
+#[inline]
 pub fn decode_message(r: &mut Reader<'_>) -> Result<Message, DecodeError> {
     Ok(Message {
         group: Varint::read(r, "group")?,
@@ -193,6 +194,7 @@ impl Encoding<Message> for Nested {
         encode_message(message, out);
     }
 
+    #[inline]
     fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Message, DecodeError> {
         decode_message(r)
     }

@@ -89,6 +89,7 @@ macro_rules! wire_table {
                 }
             }
 
+            #[inline]
             fn read(
                 r: &mut $crate::codec::Reader<'_>,
                 _: &'static str,
