@@ -76,10 +76,6 @@ impl<'a, M: StateMachine> EntryCommands<'a, M> {
             return;
         }
 
-        // All commands of an entry come from one process.
-        if self.batch.results.len() == self.batch.results.capacity() {
-            self.batch.results.reserve(self.part.len());
-        }
         let ApplyContext { index, term } = self.at();
         self.batch.add_result(AppliedEntry { id, index, term, result }, self.deferred);
     }
@@ -88,6 +84,16 @@ impl<'a, M: StateMachine> EntryCommands<'a, M> {
         let cause = cause.to_string();
         StorageError::UnknownEntry { group: self.group, index: self.entry.index, cause }
     }
+}
+
+/// Estimates how many commands in `entries` the process `origin` has proposed.
+pub(super) fn count_own(entries: &[Entry], origin: u64) -> usize {
+    // All commands of an entry come from one process.
+    let is_own = |data: &&Bytes| {
+        command_batch::request_ids(data).next().is_some_and(|id| id.origin == origin)
+    };
+    let data = entries.iter().map(|entry| &entry.data);
+    data.filter(is_own).map(|data| command_batch::count(data)).sum()
 }
 
 /// Starts reading the pages that `proposals` will need.

@@ -8,6 +8,7 @@
 //! cluster's state (`catalogue`).
 
 use super::catalogue::LentCluster;
+use super::commands::count_own;
 use super::large::{Progress, Steps};
 use super::meta::GroupMeta;
 use super::policy::CheckpointPolicy;
@@ -24,6 +25,8 @@ use quorate_storage::btree::{Store, cold_reads};
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 /// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
 const READ_AHEAD_ENTRIES: usize = 64;
+/// Limits the memory that a batch wastes if it ends before its job does.
+const RESULTS_RESERVED_MAX: usize = 1024;
 
 /// A group's state, with what is needed to apply one batch of entries to it.
 #[derive(Debug)]
@@ -109,6 +112,10 @@ impl<M: StateMachine> Loan<M> {
         let (_, dirty_before) = self.before;
         let dirty_max = dirty_before + self.step_bytes;
         let mut batch = BatchBuilder::new(Default::default());
+
+        // Results are large, so growing their list would cost more than counting them.
+        batch.results.reserve_exact(count_own(entries, self.origin).min(RESULTS_RESERVED_MAX));
+
         for (i, entry) in entries.iter().enumerate() {
             if last.is_some() && self.store.sizes().dirty_bytes > dirty_max {
                 break;

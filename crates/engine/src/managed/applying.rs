@@ -120,7 +120,10 @@ impl Applying<'_> {
         }
 
         match operation {
-            Operation::Apply(command) => self.call(command, has_caller).map(applied_or_lost),
+            Operation::Apply(command) if has_caller => {
+                self.call(command, true).map(applied_or_lost)
+            }
+            Operation::Apply(command) => self.call(command, false).map(|_| Reply::Done),
             Operation::Advance => Ok(Reply::Done),
             Operation::OpenSession { id, ttl_ms } => {
                 let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
@@ -220,5 +223,5 @@ impl Applying<'_> {
 }
 
 fn applied_or_lost(reply: Option<AnyReply>) -> Reply<AnyReply> {
-    reply.map_or(Reply::Refused(RequestError::ReplyLost), Reply::Applied)
+    reply.map_or_else(|| Reply::Refused(RequestError::ReplyLost), Reply::Applied)
 }

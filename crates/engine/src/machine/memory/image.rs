@@ -70,9 +70,13 @@ impl Image {
     /// Records a call that is about to change the state.
     #[inline]
     pub fn record(&mut self, kind: u8, argument: &impl Serialize) {
-        if self.needs_save {
-            return;
+        if !self.needs_save {
+            self.add_to_journal(kind, argument);
         }
+    }
+
+    #[inline(never)]
+    fn add_to_journal(&mut self, kind: u8, argument: &impl Serialize) {
         let is_large = self.image_bytes >= buggify::limit("large-image", LARGE_BYTES, 1);
         let bytes_max = buggify::limit("large-image", self.image_bytes / 4, 256);
         let mut calls = std::mem::take(&mut self.unflushed);
