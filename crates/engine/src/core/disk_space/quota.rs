@@ -200,6 +200,10 @@ impl DiskSpace {
         group: &GroupState,
         pending: Pending,
     ) -> Option<NodeId> {
+        if group.alarms.is_empty() {
+            return None;
+        }
+
         let is_below_quota = if self.alarmed.contains(&group.id()) {
             fits_quotas(facts, group, pending, 1)
         } else {

@@ -15,7 +15,7 @@ use crate::types::{NodeId, RequestId, Term};
 use bytes::Bytes;
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// The commands that one `Window` remembers.
 const WINDOW_COMMANDS: usize = 4_096;
@@ -33,7 +33,7 @@ pub enum Sending {
 
 /// What has arrived from each peer's processes, of which the newest is first.
 #[derive(Debug, Default)]
-pub struct Arrivals(BTreeMap<NodeId, VecDeque<Process>>);
+pub struct Arrivals(Vec<(NodeId, Vec<Process>)>);
 
 #[derive(Debug, Default)]
 struct Process {
@@ -75,19 +75,25 @@ impl Window {
         self.recent.binary_search_by_key(&arrival.key(), Arrival::key)
     }
 
-    fn may_be_duplicate(&self, arrival: Arrival) -> bool {
-        let known = self.position(arrival).ok().map(|at| self.recent[at].sending);
+    /// Returns whether `arrival` is certainly new, and then remembers it.
+    fn admit(&mut self, arrival: Arrival) -> bool {
+        let position = self.position(arrival);
+        let known = position.ok().map(|at| self.recent[at].sending);
         let seq = Some(arrival.seq);
 
-        match arrival.sending {
+        let may_be_duplicate = match arrival.sending {
             Sending::First => known == Some(Sending::Repeated) || seq <= self.forgotten_repeated,
             Sending::Repeated => known.is_some() || seq <= self.forgotten,
+        };
+        if may_be_duplicate {
+            probe("raft/duplicate-proposal-dropped");
+        } else if let Err(at) = position {
+            self.insert(at, arrival);
         }
+        !may_be_duplicate
     }
 
-    fn record(&mut self, arrival: Arrival) {
-        let Err(at) = self.position(arrival) else { return };
-
+    fn insert(&mut self, at: usize, arrival: Arrival) {
         // Make room first, or the queue would double its capacity for one element.
         let is_full = self.recent.len() >= buggify::limit("arrival-window", WINDOW_COMMANDS, 2);
         match is_full {
@@ -111,16 +117,19 @@ impl Window {
 }
 
 impl Arrivals {
+    #[inline]
     fn window(&mut self, facts: &Facts, from: NodeId, id: RequestId) -> &mut Window {
-        if !self.0.contains_key(&from) {
-            self.0.retain(|peer, _| !facts.cluster.removed.contains(peer));
-        }
+        let at = self.0.iter().position(|(peer, _)| *peer == from).unwrap_or_else(|| {
+            self.0.retain(|(peer, _)| !facts.cluster.removed.contains(peer));
+            self.0.push((from, Vec::new()));
+            self.0.len() - 1
+        });
 
-        let processes = self.0.entry(from).or_default();
+        let (_, processes) = &mut self.0[at];
         let known = processes.iter().position(|process| process.origin == id.origin);
         if known.is_none() {
             processes.truncate(PROCESSES_MAX - 1);
-            processes.push_front(Process { origin: id.origin, ..Process::default() });
+            processes.insert(0, Process { origin: id.origin, ..Process::default() });
         }
 
         let process = &mut processes[known.unwrap_or(0)];
@@ -143,14 +152,7 @@ impl<Q, A> Proposals<Q, A> {
         }
 
         let arrival = Arrival { seq: id.seq, stamp, sending };
-        let window = self.arrivals.window(facts, from, id);
-        if window.may_be_duplicate(arrival) {
-            probe("raft/duplicate-proposal-dropped");
-            return false;
-        }
-
-        window.record(arrival);
-        true
+        self.arrivals.window(facts, from, id).admit(arrival)
     }
 
     /// Like `admit_request`, for the data of an entry. A resent batch lacks only commands that have
