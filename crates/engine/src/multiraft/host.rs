@@ -172,6 +172,7 @@ impl Host {
     }
 
     /// Returns this node's replica of the group, loading it if it is evicted.
+    #[inline]
     pub fn replica(&self, group: GroupId) -> Option<&Replica> {
         self.slots.get(&group).map(|slot| &slot.replica)
     }

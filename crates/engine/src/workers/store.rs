@@ -164,7 +164,7 @@ impl StoreWorker {
                     None
                 }
                 Some(StoreJob::OfferStreamed(offer)) => {
- let (pin, records) = *offer;
+                    let (pin, records) = *offer;
                     self.server.offer_with(pin, Some(records));
                     None
                 }

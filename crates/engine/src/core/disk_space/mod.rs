@@ -171,7 +171,8 @@ impl DiskSpace {
 
         // A full disk needs a quarter more than the reserve to recover, so that the state does not flap.
         let quarters = if self.is_full { 5 } else { 4 };
-        let is_full = self.lacking_bytes(facts, pending_bytes, quarters) != (0, 0);
+        let is_full =
+            self.policy.is_short && self.lacking_bytes(facts, pending_bytes, quarters) != (0, 0);
         if is_full == self.is_full {
             return false;
         }
