@@ -11,7 +11,6 @@ mod repair;
 mod reserve;
 mod space;
 mod spill;
-mod splits;
 
 use super::node::Shape;
 use super::{CheckpointDone, Store, StoreIdentity, StoreOptions, Tree, TreeKind};
