@@ -53,6 +53,10 @@ impl LentSocket {
     pub fn replacing(socket: BorrowedFd<'_>) -> Option<LentSocket> {
         let Offer { pollers, key, is_readable } = OFFER.take()?;
         let stream = TcpStream::from(socket.try_clone_to_owned().ok()?);
+        #[allow(
+            deprecated,
+            reason = "it needs a descriptor that stays open, as this owned one does"
+        )]
         let stream = AsyncFd::with_interest(stream, Interest::WRITABLE).ok()?;
 
         for poller in pollers {
