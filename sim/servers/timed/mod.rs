@@ -63,6 +63,8 @@ fn timing(plan: &Plan) -> Timing {
         sync_us: 4 * plan.write_us + plan.sync_us + 2 * MS,
         // The directory for a spare segment, then the old one's seal, the new header and the directory again.
         syncs_in_a_row: 4,
+        // The members together get three requests in the time that a client thinks.
+        segment_us: plan.segment_bytes / plan.value_bytes_max as u64 * plan.think_us / 3,
         redial_us: plan.election_us(),
         healthy_us: 5 * SECOND,
         ..Timing::of(plan)

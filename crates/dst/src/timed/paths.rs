@@ -59,6 +59,8 @@ pub struct Timing {
     pub sync_us: u64,
     /// The syncs in a row that can keep the WAL busy, as when it changes to another segment.
     pub syncs_in_a_row: u64,
+    /// The time in which the load can fill a segment of the WAL.
+    pub segment_us: u64,
     /// The time until the peers have noticed a member that has just started.
     pub redial_us: u64,
     /// How long a member that has returned must stay before it can get the leadership back.
@@ -80,6 +82,7 @@ impl Timing {
             apply_us: 4 * (plan.apply_us + 400),
             sync_us: plan.write_us + plan.sync_us,
             syncs_in_a_row: 1,
+            segment_us: NEVER_US,
             redial_us: plan.tick_us,
             healthy_us: 5 * plan.tick_us,
             has_large_writes: plan.value_bytes_max >= LARGE_VALUE_BYTES,
@@ -121,13 +124,19 @@ impl Paths<'_> {
     }
 
     /// A record may have to wait for the batch before its own, and each of the two for the WAL's other work.
-    fn syncs_until_durable(&self) -> u64 {
-        self.timing.syncs_in_a_row + 3
+    fn syncs_until_durable(&self, member: usize) -> u64 {
+        let Timing { syncs_in_a_row, segment_us, .. } = *self.timing;
+        let syncs = syncs_in_a_row + 3;
+
+        // If the writes that arrive meanwhile can fill a segment, both batches may need a new one.
+        let fills_segment = syncs * self.disk_delay_us(member, Device::Wal) > segment_us;
+        if fills_segment { 2 * (syncs_in_a_row + 1) } else { syncs }
     }
 
     /// Returns the time until a record is durable.
     fn sync_us(&self, member: usize) -> u64 {
-        self.syncs_until_durable() * (self.timing.sync_us + self.disk_delay_us(member, Device::Wal))
+        let each_us = self.timing.sync_us + self.disk_delay_us(member, Device::Wal);
+        self.syncs_until_durable(member) * each_us
     }
 
     /// Returns how long the member's own WAL can hold up an entry that is committed. It does so before an
@@ -147,7 +156,7 @@ impl Paths<'_> {
 
         // A checkpoint is written only once the WAL has its entries.
         let wal_us = self.disk_delay_us(member, Device::Wal);
-        let longest_us = wait_us + self.syncs_until_durable() * wal_us;
+        let longest_us = wait_us + self.syncs_until_durable(member) * wal_us;
         let filling_us = FILLING_ELECTIONS * self.timing.election_us;
         if wait_us > filling_us || self.timing.has_large_writes && longest_us > filling_us {
             return NEVER_US;
