@@ -1,8 +1,9 @@
 //! Notices a disk operation that does not return.
 //!
 //! The thread that waits for a disk cannot report that, so it only marks its operations, and another task
-//! looks at the marks once a second. An operation has stalled if that task sees it twice. Its age would be
-//! a worse measure, because it also grows while the whole process is paused.
+//! looks at the marks once a second. An operation has stalled if that task keeps seeing it for another
+//! second. The task counts its checks instead of reading the clock, which also runs while the whole process
+//! is paused.
 
 use super::lock;
 use crate::io::Mono;
@@ -11,7 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// An operation that takes longer is only reported. Nothing fails or is retried because of it.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The checks during that time for an operation that is running. A pause of any length delays only one.
+const RECHECKS: u32 = 5;
 
 /// Names a disk by the file that a member keeps on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +40,13 @@ impl DiskFile {
 struct Sighting {
     mark: u64,
     since: Mono,
-    is_stalled: bool,
+    rechecks: u32,
+}
+
+impl Sighting {
+    fn is_stalled(&self) -> bool {
+        self.rechecks >= RECHECKS
+    }
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +79,11 @@ impl DiskStalls {
         Some(self.marks[file as usize].load(Relaxed)).filter(|mark| !mark.is_multiple_of(2))
     }
 
+    pub fn time_to_next_check(&self) -> Duration {
+        let has_suspect = lock(&self.sightings).iter().flatten().any(|seen| !seen.is_stalled());
+        if has_suspect { CHECK_INTERVAL / RECHECKS } else { CHECK_INTERVAL }
+    }
+
     /// Looks at the running operations, and returns the files of those that have just stalled.
     pub fn check(&self, now: Mono) -> Vec<DiskFile> {
         let mut sightings = lock(&self.sightings);
@@ -79,13 +93,14 @@ impl DiskStalls {
             let mark = self.marks[file as usize].load(Relaxed);
             match &mut sightings[file as usize] {
                 Some(seen) if seen.mark == mark => {
-                    if !std::mem::replace(&mut seen.is_stalled, true) {
+                    seen.rechecks = seen.rechecks.saturating_add(1);
+                    if seen.rechecks == RECHECKS {
                         stalled.push(file);
                     }
                 }
                 outdated => {
                     let is_running = !mark.is_multiple_of(2);
-                    let first = Sighting { mark, since: now, is_stalled: false };
+                    let first = Sighting { mark, since: now, rechecks: 0 };
                     *outdated = is_running.then_some(first);
                 }
             }
@@ -99,7 +114,7 @@ impl DiskStalls {
     }
 
     pub fn stalled_since(&self, file: DiskFile) -> Option<Mono> {
-        let seen = lock(&self.sightings)[file as usize].filter(|seen| seen.is_stalled)?;
+        let seen = lock(&self.sightings)[file as usize].filter(Sighting::is_stalled)?;
         (self.running(file) == Some(seen.mark)).then_some(seen.since)
     }
 }
@@ -116,9 +131,14 @@ mod tests {
     fn a_stall_is_reported_once_and_ends_with_its_operation() {
         let stalls = DiskStalls::default();
         let operation = stalls.begin(DiskFile::Wal);
-        let reports = [1, 2, 3].map(|second| stalls.check(at(second)));
+        let mut reports = Vec::new();
+        let mut now = at(0);
+        while now < at(4) {
+            now = now + stalls.time_to_next_check();
+            reports.extend(stalls.check(now).into_iter().map(|file| (now, file)));
+        }
 
-        assert_eq!(reports, [vec![], vec![DiskFile::Wal], vec![]]);
+        assert_eq!(reports, [(at(2), DiskFile::Wal)]);
         assert_eq!(stalls.stalled_for(DiskFile::Wal, at(4)), Some(Duration::from_secs(3)));
         assert_eq!(stalls.stalled_for(DiskFile::Store, at(4)), None);
 
@@ -129,7 +149,7 @@ mod tests {
     #[test]
     fn a_disk_that_is_always_busy_has_not_stalled() {
         let stalls = DiskStalls::default();
-        for second in 0..5 {
+        for second in 0..10 {
             let _operation = stalls.begin(DiskFile::Store);
             assert_eq!(stalls.check(at(second)), []);
         }
@@ -138,9 +158,10 @@ mod tests {
     #[test]
     fn a_pause_of_the_process_is_no_stall() {
         let stalls = DiskStalls::default();
-        assert_eq!(stalls.check(at(0)), []);
-
         let _operation = stalls.begin(DiskFile::Wal);
+
+        assert_eq!(stalls.check(at(0)), []);
+        assert_eq!(stalls.check(at(30)), []);
         assert_eq!(stalls.check(at(60)), []);
         assert_eq!(stalls.stalled_for(DiskFile::Wal, at(60)), None);
     }

@@ -19,7 +19,7 @@ mod apply_threads;
 mod core_task;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
-use super::disk_stalls::{self, DiskFile};
+use super::disk_stalls::DiskFile;
 use super::mailbox::Mailbox;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
@@ -152,7 +152,7 @@ async fn report_disk_stalls<F: Frontend>(shared: Arc<Shared<F>>) {
     loop {
         biased_select! {
             () = shared.stopping() => return,
-            () = clock.sleep_until(clock.now() + disk_stalls::CHECK_INTERVAL) => {},
+            () = clock.sleep_until(clock.now() + shared.disk_stalls.time_to_next_check()) => {},
         }
 
         for file in shared.disk_stalls.check(clock.now()) {
