@@ -2,6 +2,7 @@
 
 use super::backing::{Backing, Restore};
 use super::context::{Context, OpenContext, StoreDir};
+use super::failed_sync;
 use crate::extension::opener::{RecordSink, RecordSource, TransferError};
 use crate::types::failure::catch_panic;
 use crate::types::{LogIndex, StorageError};
@@ -195,8 +196,16 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     fn open_with(context: &OpenContext, _: Vec<Tree>) -> Result<InStore<T>, StorageError> {
         let dir =
             context.dir.clone().expect("a member gives a directory to a machine with a store");
+        failed_sync::rewrite_if_marked(&dir)?;
         let dir = dir.for_machine(&context.values)?;
-        let (store, committed) = T::open(context, &dir).map_err(failed("open"))?;
+
+        // A store may sync while it recovers.
+        let opened = T::open(context, &dir).map_err(failed("open"));
+        if matches!(opened, Err(StorageError::Io { .. })) {
+            failed_sync::mark(&dir);
+        }
+        let (store, committed) = opened?;
+
         // After a process was killed, its last commits may be only in the operating system's cache.
         let is_synced = committed == LogIndex::ZERO;
         Ok(InStore { store, dir, committed, has_uncommitted: false, is_synced })
@@ -217,8 +226,8 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     fn flush(&mut self) -> Result<(), StorageError> {
         assert!(!self.has_uncommitted, "a batch is committed before a checkpoint");
         if !self.is_synced {
-            self.store.sync().map_err(failed("sync"))?;
-            self.dir.synced()?;
+            let synced = self.store.sync().map_err(failed("sync")).and_then(|()| self.dir.synced());
+            synced.inspect_err(|_| failed_sync::mark(&self.dir))?;
             self.is_synced = true;
         }
         Ok(())
