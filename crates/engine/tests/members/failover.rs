@@ -81,6 +81,25 @@ fn an_election_needs_no_timeout_whoever_notices_first_and_has_the_longer_log() {
 }
 
 #[test]
+fn a_winner_that_crashes_before_it_is_heard_is_replaced_early() {
+    let (mut cluster, leader, followers) = three(1, |_| {});
+    let (winner, before) = (followers[0], term(&cluster, leader));
+    cluster.ask(leader, |token| Action::Transfer { group: ROOT, token, to: winner });
+
+    let has_voted = |cluster: &Cluster, id| term(cluster, id) > before;
+    while !has_voted(&cluster, leader) || !has_voted(&cluster, followers[1]) {
+        cluster.step(1);
+    }
+    isolate(&mut cluster, winner);
+    cluster.crash(winner);
+
+    for other in cluster.others(winner) {
+        cluster.tell(other, Action::PeerDown { peer: winner });
+    }
+    cluster.run_until("a successor", 300, |it| it.leader(ROOT).is_some());
+}
+
+#[test]
 fn resets_depose_at_most_one_leader_and_a_crash_is_still_noticed_early() {
     let (mut cluster, leader, _) = three(1, |_| {});
     let before = term(&cluster, leader);

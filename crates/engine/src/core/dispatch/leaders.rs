@@ -222,6 +222,8 @@ impl<M: StateMachine> Core<M> {
             if lost.contains(&replica.leader()) {
                 probe("raft/leader-lost-with-connection");
                 self.replace_leader(group);
+            } else if replica.leader().is_none() && lost.contains(&replica.hard_state().vote) {
+                self.replace_candidate(group);
             } else if replica.is_transferring_leadership()
                 && lost.contains(&replica.status().transferee)
             {
@@ -235,6 +237,12 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn replace_leader(&mut self, group: GroupId) {
         let state = &self.groups[&group].state;
         self.leadership.candidacies.replace_leader(&self.facts, state, &mut self.decisions);
+        self.carry_out();
+    }
+
+    fn replace_candidate(&mut self, group: GroupId) {
+        let state = &self.groups[&group].state;
+        self.leadership.candidacies.replace_candidate(&self.facts, state, &mut self.decisions);
         self.carry_out();
     }
 

@@ -54,6 +54,14 @@ impl Candidacies {
         }
     }
 
+    /// Gives up on the candidate that has this member's vote. It may have won, but can no longer say so.
+    pub fn replace_candidate(&self, facts: &Facts, group: &GroupState, out: &mut Decisions) {
+        let lost = facts.replica(group.id()).hard_state().vote;
+
+        // Raft would put off an immediate campaign for that candidate, until the next voter's turn.
+        campaign_after(facts, group, 1 + self.campaign_delay(facts, group, lost), out);
+    }
+
     /// Expedites an election after a peer has connected. If a leaderless group now has a quorum, as
     /// at cluster startup or after an outage, it need not wait out an election timeout.
     pub fn hurry_election(&self, facts: &Facts, group: &GroupState, out: &mut Decisions) {
