@@ -117,7 +117,15 @@ pub(super) fn check(run: &TimedRun) -> Checked {
 
     for (&(host, kind), outcomes) in record.iter().filter(|((_, kind), _)| *kind != Kind::Probe) {
         let Some(probes) = record.get(&(host, Kind::Probe)) else { continue };
-        check_member((host, kind), outcomes, probes, notice_us)?;
+
+        // A process that has just started has not had the time to notice either.
+        let has_noticed = |at_us: u64| {
+            kind == Kind::Read
+                || lock(&run.checker).has_run(host, at_us.saturating_sub(notice_us), at_us)
+        };
+        let mut probes = probes.clone();
+        probes.retain(|at_us, is_ready| !*is_ready || has_noticed(*at_us));
+        check_member((host, kind), outcomes, &probes, notice_us)?;
     }
     Ok(())
 }

@@ -158,6 +158,15 @@ impl TimeChecker {
         (0..self.timing.members).filter(|other| *other != member).all(is_unfit)
     }
 
+    /// Returns whether the other members with a WAL that works are too few for a quorum.
+    fn is_needed_for_quorum(&self, member: usize, now_us: u64) -> bool {
+        let can_vote = |other: &usize| {
+            let mut faults = self.faults.begun_by(now_us);
+            *other != member && !faults.any(|it| it.fault == Fault::HungWal && it.affects(*other))
+        };
+        (0..self.timing.members).filter(can_vote).count() <= self.timing.members / 2
+    }
+
     /// Each trouble may move the leadership away and back. A member in a crash loop gets it back only
     /// until its wait, which doubles, is longer than it stays up.
     fn check_count(&self, now_us: u64, group: GroupId) -> Checked {
@@ -181,7 +190,7 @@ impl TimeChecker {
 
                 // A cluster that has no quorum without the member may need an election after each crash.
                 let crashes = self.absences(lasting.members[0], 0, now_us).count() as u64;
-                if self.timing.members <= 2 {
+                if self.is_needed_for_quorum(lasting.members[0], now_us) {
                     troubles += crashes;
                 } else if self.is_only_one_fit(lasting.members[0], now_us) {
                     // The impaired member may win, hand over to the tiebreaker, and that give it back.
@@ -247,7 +256,10 @@ impl TimeChecker {
             .absences(lost.member, lost.until_us, lost.until_us)
             .any(|it| it.how == Absence::Closed && it.from_us == lost.until_us);
 
+        // A voter that has not heard of the leader yet campaigns on a tick, and a longer log may beat it.
+        let may_be_unheard = lost.until_us < lost.from_us + election_us;
         let notice_us = match is_closed && is_alone {
+            true if may_be_unheard => timing.link_us + timing.tick_us + election_us,
             true => timing.link_us + timing.step_us,
             false => timing.election_us + 2 * timing.tick_us,
         };

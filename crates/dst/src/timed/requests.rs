@@ -4,7 +4,7 @@
 
 use super::checker::Tenure;
 use super::paths::{Paths, Standard};
-use super::{Demand, NEVER_US, TimeChecker, millis};
+use super::{Demand, LastingFault, NEVER_US, TimeChecker, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -318,7 +318,12 @@ impl TimeChecker {
         let can_elect = paths.present.iter().any(|it| paths.can_elect(*it));
         let may_lose_leader =
             self.single_events > 0 || paths.faults.iter().any(|it| it.device().is_none());
-        if !can_elect && may_lose_leader {
+
+        // A leader with a hung disk must hand over even then.
+        let is_hung = |it: &&LastingFault| matches!(it.fault, Fault::HungStore | Fault::HungWal);
+        let is_handed_over = paths.faults.iter().any(is_hung)
+            && self.leader_during(request.group, from_us, until_us).is_none();
+        if !can_elect && (may_lose_leader || is_handed_over) {
             return Ok(());
         }
 
@@ -395,6 +400,18 @@ impl TimeChecker {
         Ok(())
     }
 
+    /// A leader starts its timers once its first entry is committed, which may need a member to return.
+    fn timers_start_at_us(&self, at_leader: &Request, tenure: &Tenure) -> u64 {
+        let settled_us = self.settled_at_us(at_leader, tenure);
+        let paths = self.paths(Standard::MembersUsed, tenure.from_us, settled_us);
+        if paths.round_us(tenure.member, true) < NEVER_US {
+            return settled_us;
+        }
+
+        let absences = self.away.iter().filter(|it| it.from_us <= settled_us);
+        absences.map(|it| it.until_us).fold(settled_us, u64::max)
+    }
+
     /// Checks a timer that was due at `request.began_us`, and that each new leader restarts for
     /// `restart_us`. The request's member does not matter.
     pub fn check_expiry(&self, request: &Request, restart_us: u64) -> Checked {
@@ -402,7 +419,7 @@ impl TimeChecker {
             let (leader, until_us) = (tenure.member, request.ended_us.min(tenure.until_us));
             let at_leader = Request { member: leader, ..request.clone() };
             let start_us =
-                request.began_us.max(self.settled_at_us(&at_leader, tenure) + restart_us);
+                request.began_us.max(self.timers_start_at_us(&at_leader, tenure) + restart_us);
             if until_us <= start_us {
                 continue;
             }
