@@ -164,7 +164,9 @@ impl<M: StateMachine> Live<M> {
                 |id: &NodeId| members.get(id).is_some_and(|it| it.incarnation.is_some());
             let may_write = core.pressure().unsaved_bytes / 2 < config.tail_bytes
                 && core.status(GroupId::ROOT)?.conf.members().iter().all(is_published);
-            Some(core.soft(group)?.leader).filter(|_| may_write)
+
+            // A member may still follow a leader whose removal it has applied.
+            Some(core.soft(group)?.leader).filter(|id| may_write && members.contains_key(id))
         })
     }
 }

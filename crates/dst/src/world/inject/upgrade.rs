@@ -368,8 +368,11 @@ impl<A: Application> World<A> {
         let (root, config) = (self.live(m).root(), self.live(m).member.core.config().upgrade);
         let log = self.checkers.safety.synced_log(self.slots[m].node, GroupId::ROOT);
         let last = log.filter(|_| !self.slots[m].wiped).map(|it| it.last());
+
+        // The core knows the applied index also of a group whose pages are damaged.
+        let applied = self.live(m).member.core.status(GroupId::ROOT).map(|it| it.applied);
         let is_new = root.members.values().all(|it| it.incarnation.is_none())
-            && last <= Some(self.live(m).applied(GroupId::ROOT));
+            && last <= applied.max(Some(self.live(m).applied(GroupId::ROOT)));
         if m < self.plan.members && is_new && !config.hold {
             self.chaos.upgrades.permit(m, config.supported);
         }
