@@ -224,6 +224,11 @@ impl Leader {
                 probe("raft/leader-lost-quorum");
                 return Leadership::Ended("no quorum responded within an election timeout");
             }
+            if is_blocked_by_damage(common) {
+                probe("raft/leader-with-damaged-log-resigned");
+                return Leadership::Ended("its log has a damaged entry");
+            }
+
             self.is_first_overdue = common.commit() < self.first;
             self.maintain_snapshots(common, fx);
             for peer in self.peers.values_mut() {
@@ -499,4 +504,11 @@ impl Leader {
         };
         self.peers.iter().map(|(id, peer)| status(*id, peer)).collect()
     }
+}
+
+/// Returns whether the leader cannot send an entry that is not committed yet. It can then commit
+/// nothing more, and no follower can catch up to take over. The others may elect a leader without
+/// that entry, but only once this one has stepped down.
+fn is_blocked_by_damage(common: &Common) -> bool {
+    common.log.first_damaged_after(common.commit()).is_some() && !common.other_voters().is_empty()
 }

@@ -5,7 +5,7 @@
 //! damage, and cannot help to elect a leader that lacks an entry which it has acknowledged. Until
 //! the host has replaced the data, the replica does not apply the entry, does not acknowledge it
 //! unless it is already committed, and does not campaign. A leader that lacks the entry overwrites
-//! it as usual.
+//! it as usual. A leader whose own uncommitted entry stays damaged steps down.
 //!
 //! **Damaged state.** Committed state is the same on every replica, so any peer's snapshot can
 //! replace the state machine's state. The log is kept if it contains the snapshot's last entry,

@@ -3,7 +3,7 @@
 use crate::log::tests::entry;
 use crate::types::message::SnapshotMeta;
 use crate::types::{ConfState, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term};
-use crate::{Boot, Config, Damage, Effect, Effects, Input, Replica};
+use crate::{Boot, Config, Damage, Effect, Effects, Input, Replica, Role};
 use bytes::Bytes;
 
 const GROUP: GroupId = GroupId(1);
@@ -35,9 +35,29 @@ fn follower(applied: u64, last: u64) -> Replica {
     replica
 }
 
+/// Returns the same replica as `follower`, after it has taken over in the next term.
+fn leader(applied: u64, last: u64) -> Replica {
+    let mut replica = follower(applied, last);
+    receive(&mut replica, LEADER, MessageBody::TimeoutNow);
+    for voter in conf().voters {
+        receive_in(TERM.next(), &mut replica, voter, MessageBody::VoteReply { granted: true });
+    }
+    assert_eq!(replica.status().role, Role::Leader);
+    replica
+}
+
 /// Delivers a message of term `TERM`, and returns the replies.
 fn receive(replica: &mut Replica, from: NodeId, body: MessageBody) -> Vec<MessageBody> {
-    let message = Message { group: GROUP, from, to: replica.id(), term: TERM, body };
+    receive_in(TERM, replica, from, body)
+}
+
+fn receive_in(
+    term: Term,
+    replica: &mut Replica,
+    from: NodeId,
+    body: MessageBody,
+) -> Vec<MessageBody> {
+    let message = Message { group: GROUP, from, to: replica.id(), term, body };
     let mut fx = Effects::new();
     replica.step(Input::Message(message), &mut fx);
     let reply = |effect| match effect {
@@ -77,6 +97,26 @@ fn a_damaged_entry_that_is_committed_does_not_hold_back_acknowledgements() {
     damage(&mut replica, 3);
     assert!(acknowledges(&mut replica, 4, 3));
     assert_eq!(replica.handed_out(), LogIndex(2), "the damaged entry is not applied");
+}
+
+#[test]
+fn a_leader_steps_down_if_an_uncommitted_entry_stays_damaged() {
+    let role_after_damage_at = |index| {
+        let mut replica = leader(2, 3);
+        damage(&mut replica, index);
+        for _ in 0..2 * config().election_ticks {
+            replica.step(Input::Tick, &mut Effects::new());
+            receive_in(
+                TERM.next(),
+                &mut replica,
+                LEADER,
+                MessageBody::HeartbeatReply { context: 0 },
+            );
+        }
+        replica.status().role
+    };
+    assert_eq!(role_after_damage_at(2), Role::Leader, "a committed entry blocks nothing");
+    assert_eq!(role_after_damage_at(3), Role::Follower);
 }
 
 #[test]
