@@ -82,7 +82,7 @@ use quorate_dst::kit::raft::Checked;
 use run_state::Recorder;
 use select::{First, race};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use timer_wheel::Wheel;
 use world::World;
 
@@ -176,7 +176,7 @@ pub async fn run_seed(job: Job) -> Outcome {
     world.plan.finish_buggify(&mut faults);
     let mut coverage = std::mem::take(&mut *lock(&recorder.coverage));
     coverage.end(&faults);
-    let outcome = Outcome {
+    let mut outcome = Outcome {
         features: coverage.features,
         probes: coverage.probes,
         trace,
@@ -193,10 +193,14 @@ pub async fn run_seed(job: Job) -> Outcome {
     };
     drop(world);
     tasks::abort_all().await;
-    assert!(
-        outcome.violation.is_some() || worlds.iter().all(|world| world.strong_count() == 0),
-        "the simulator leaks the memory of this run"
-    );
+
+    // An assertion would lose the run's trace.
+    let references: Vec<usize> = worlds.iter().map(Weak::strong_count).collect();
+    if outcome.violation.is_none() && references.iter().any(|count| *count > 0) {
+        let detail = format!("the simulator leaks its worlds, with {references:?} references");
+        let leak: Checked = broken!("panic", detail);
+        outcome.violation = leak.err();
+    }
     outcome
 }
 

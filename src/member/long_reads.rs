@@ -207,6 +207,8 @@ impl LongReadQueue {
 /// Runs the jobs round-robin, one time slice each, until the member stops. Several threads may do so.
 pub async fn run(shared: Arc<Shared>) {
     let reads = &shared.frontend.long_reads;
+    let _close = CloseOnDrop(reads);
+
     while !shared.is_stopping() {
         let job = lock(&reads.queue).pop();
         let Some((group, mut job)) = job else {
@@ -229,14 +231,22 @@ pub async fn run(shared: Arc<Shared>) {
         // would otherwise starve them.
         yield_now().await;
     }
+}
 
-    let jobs = {
-        let mut queue = lock(&reads.queue);
-        queue.is_closed = true;
-        std::mem::take(&mut queue.jobs)
-    };
-    // Dropping the jobs fails their futures with `ApiError::Stopped`.
-    drop(jobs);
+/// Closes the queue when a worker ends, also if its task is cancelled. A queued job may hold a handle
+/// to the member, which would then never be freed.
+struct CloseOnDrop<'a>(&'a LongReadQueue);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        let jobs = {
+            let mut queue = lock(&self.0.queue);
+            queue.is_closed = true;
+            std::mem::take(&mut queue.jobs)
+        };
+        // Dropping the jobs fails their futures with `ApiError::Stopped`.
+        drop(jobs);
+    }
 }
 
 /// A permit to run one long read. Dropping it releases the permit.

@@ -5,7 +5,7 @@ use super::{lone_config, wait_until};
 use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::snapshot;
-use crate::member::{NodeHandle, start};
+use crate::member::{NodeHandle, long_reads, start};
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt;
 use quorate_engine::ClusterVersion;
@@ -56,6 +56,16 @@ async fn a_large_write_is_compressed_by_the_worker_unless_too_many_wait() {
     let _waiting = permits.acquire_many(15 << 20).await.unwrap();
     let _more = permits.acquire_many(500_000).await.unwrap();
     assert!(!uses_worker(1_000_000).await);
+    start::close(&running, &*io.clock).await;
+}
+
+#[tokio::test]
+async fn the_queue_of_a_cancelled_worker_keeps_no_job() {
+    let (io, running) = started(&MemDisk::new(1), 1).await;
+    let node = &running.handle;
+    assert!(long_reads::run(node.shared.clone()).now_or_never().is_none());
+
+    assert_eq!(node.run_in_slices(|| Some(7)).await, Err(ApiError::Stopped));
     start::close(&running, &*io.clock).await;
 }
 
