@@ -8,11 +8,13 @@ use super::{Operator, client};
 use crate::isolation::lock;
 use crate::plan::SECOND;
 use quorate::kv::BootConfig;
+use quorate::kv::types::GroupId;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_dst::ensure;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::boot::force_new_cluster::{Tail, stand_alone};
 use quorate_engine::io::MemDisk;
+use quorate_storage::wal::Wal;
 use std::sync::Arc;
 
 /// A lease that no writer uses.
@@ -41,6 +43,7 @@ impl Operator {
             .with(host, |machine| machine.flags.insert("force-new-cluster", "true".to_owned()));
         // The survivor acknowledges this write before its WAL has a commit index that covers it.
         self.client.retry("grant", &[host], |channel| client::grant(channel, LAST_LEASE)).await;
+        self.wait_until_synced(host).await?;
         for step in ["--force-new-cluster", "the restart of a forced cluster"] {
             self.world.hosts().for_each(|host| self.world.kill(host, self.chance(2)));
             self.start_and_maybe_lose_power(host).await?;
@@ -57,6 +60,21 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    /// Waits until the member's own WAL has all that it has applied to the root group. It answers a
+    /// write as soon as any quorum has synced it.
+    async fn wait_until_synced(&self, host: usize) -> Checked {
+        let Some(node) = self.world.node(host) else { return Ok(()) };
+        let applied = node.status().applied_index;
+        let config = self.boot_config(host);
+
+        let is_synced = || {
+            let synced = Arc::new(self.disk(host).fork());
+            let scanned = Wal::scan_with_damage(synced, &config.wal_path(), config.wal);
+            scanned.is_ok_and(|(_, logs)| logs[&GroupId::ROOT].last.0 >= applied)
+        };
+        self.world.wait_for("operator-state", "the survivor's sync", is_synced).await
     }
 
     /// Mistakes a removed member for the survivor. The server and the engine must each refuse it.
