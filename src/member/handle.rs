@@ -4,35 +4,27 @@
 //! and leadership transfers are queued and awaited. Reads use an immutable view on the caller's
 //! thread. Status calls return the values that the member last published.
 //!
-//! This module knows nothing about gRPC, HTTP or client encodings.
+//! `proposals` and `administration` have more of its methods. None of them knows about gRPC,
+//! HTTP or client encodings.
 
 use super::keyspace_limits::KeyspaceLimiter;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::{Page, write_disk_stalls, write_verdicts};
-use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
-use quorate_engine::core::upgrade::UpgradeStatus;
-use quorate_engine::io::{BoxFuture, Mono, TaskKind, until};
-use quorate_engine::repair::{RepairStatus, ScrubConfig};
+use quorate_engine::io::{BoxFuture, Mono, TaskKind};
 use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
-use quorate_engine::transport::book::Release;
 use quorate_engine::transport::{Peers, Tunnel};
-use quorate_engine::types::RequestId;
-use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::watch::HubCounts;
-use quorate_kv::mvcc::{Compressor, KeyspaceView, ReadError};
-use quorate_kv::types::auth::Caller;
-use quorate_kv::types::limits::{COMPRESSION_STEP_BYTES, PENDING_PROPOSALS_MAX};
-use quorate_kv::types::reply::ClusterReply;
-use quorate_kv::types::{ApiError, ClusterCommand, ClusterId, Command, GroupId, Member, NodeId};
-use quorate_kv::{Action, Answer, Request, Response};
+use quorate_kv::mvcc::{KeyspaceView, ReadError};
+use quorate_kv::types::{ApiError, ClusterId, GroupId, Member, NodeId};
+use quorate_kv::{Action, Answer};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -84,57 +76,69 @@ impl NodeHandle {
         let slot = shared.slot(GroupId::ROOT).expect("every member has the root group");
         NodeHandle { shared, slot, wake_queue: None }
     }
+
     /// Returns a handle with its own wake-up queue, so that one client thread's requests and watch
     /// streams are woken in batches. That thread must run `run_wake_queue`.
     pub fn with_wake_queue(&self) -> NodeHandle {
         NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
     }
+
     /// Returns a handle to another keyspace, or `None` if that keyspace is evicted from memory or
     /// has no replica on this member.
     pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.slot(group)?, ..self.clone() })
     }
+
     /// Like `of_group`, but loads an evicted keyspace and waits for it. The keyspace is not evicted
     /// while the handle exists.
     pub async fn load(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.load(group).await?, ..self.clone() })
     }
+
     /// Returns the idle time after which a keyspace is evicted from memory. Callers that cache
     /// handles should drop those unused for this long.
     pub fn eviction_delay(&self) -> Duration {
         Duration::from_millis(self.shared.frontend.eviction_delay_ms)
     }
+
     /// Returns the statistics of any keyspace with a replica on this member, without loading the
     /// keyspace into memory.
     pub fn stats(&self, group: GroupId) -> Option<GroupStats> {
         Some(GroupStats { leader: self.shared.leader(group)?, ..self.shared.summary(group)? })
     }
+
     /// Returns the number of keyspaces in memory, including the default one, and the number of
     /// times that an idle keyspace has been evicted from memory.
     pub fn eviction_counts(&self) -> (usize, u64) {
         (self.shared.slots().len(), self.shared.frontend.metrics.folds.load(Ordering::Relaxed))
     }
+
     pub(super) fn limiter(&self) -> Option<&KeyspaceLimiter> {
         self.slot.frontend.limiter.as_ref()
     }
+
     /// Returns the bytes of the store file that no keyspace uses.
     pub fn unused_file_bytes(&self) -> u64 {
         let pressure = *lock(&self.shared.pressure);
         pressure.file_bytes.saturating_sub(pressure.in_use_bytes)
     }
+
     /// Returns the Raft group of this handle's keyspace.
     pub fn group(&self) -> GroupId {
         self.slot.group
     }
+
     /// Returns whether this handle is for the default keyspace, through which the cluster is
     /// administered.
     pub fn is_default(&self) -> bool {
         self.slot.group == GroupId::ROOT
     }
+
     /// Returns the keyspace's unique ID, which is never reused, or `None` for the default keyspace.
     pub fn keyspace(&self) -> Option<ClusterId> {
         (!self.is_default()).then_some(self.slot.frontend.cluster)
     }
+
     /// Fails if the keyspace is suspended, deleted, not on this member, or still being loaded from
     /// a backup.
     pub fn check_served(&self) -> Result<(), ApiError> {
@@ -156,19 +160,23 @@ impl NodeHandle {
         self.slot.frontend.is_loaded.store(true, Ordering::Release);
         Ok(())
     }
+
     /// Returns whether this member has stopped serving the keyspace and closed its streams.
     pub fn is_closed(&self) -> bool {
         self.slot.is_closed()
     }
+
     /// Returns whether this member has the keyspace's data. False until the replica has been copied
     /// here, and after it has moved to another member.
     pub fn has_state(&self) -> bool {
         self.slot.applied().0 > 0
     }
+
     /// Returns whether `member` is this member or a connected peer.
     pub fn reaches(&self, member: NodeId) -> bool {
         member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
     }
+
     /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
         let stays = |id| self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(id));
@@ -187,26 +195,32 @@ impl NodeHandle {
             _ => choose(&works).filter(|host| works(*host)).or_else(|| choose(&is_up)),
         }
     }
+
     /// Returns whether `member` is reached, answers, and has no hung disk.
     pub(crate) fn works(&self, member: NodeId) -> bool {
         self.reaches(member) && self.shared.verdicts().works(member)
     }
+
     fn peers(&self) -> Option<&Peers> {
         self.shared.streams.get()?.peers()
     }
+
     /// Opens a tunnel for forwarding client requests to another member.
     pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.tunnel_to(member)
     }
+
     /// Like `tunnel_to`, but waits until the other member has accepted the connection.
     pub(crate) async fn connect_tunnel(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.connect_tunnel(member).await
     }
+
     /// Takes the receiver of inbound tunnels, the channels over which other members forward client
     /// requests to this one. Later calls return `None`.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.peers()?.tunnels()
     }
+
     /// Runs forever, and delivers queued wake-ups to the requests and watch streams on this
     /// handle's thread. Panics unless the handle comes from `with_wake_queue`.
     pub async fn run_wake_queue(&self) {
@@ -215,39 +229,48 @@ impl NodeHandle {
         )
         .await;
     }
+
     /// Returns the configured limits on client requests.
     pub fn limits(&self) -> RequestLimits {
         self.shared.frontend.limits
     }
+
     /// Returns the member's event logger, for logging slow client requests.
     pub fn logger(&self) -> &EventLogger {
         &self.shared.frontend.logger
     }
+
     /// Returns the cluster ID that this keyspace's clients see.
     pub fn cluster_id(&self) -> ClusterId {
         self.slot.frontend.cluster
     }
+
     /// Returns this member's ID.
     pub fn member_id(&self) -> NodeId {
         self.shared.node
     }
+
     /// Returns the group's last published Raft term.
     pub fn raft_term(&self) -> u64 {
         self.slot.term().0
     }
+
     /// Returns how many iterations the member's main event loop (the core) has run. The number
     /// stops growing if that loop is stuck.
     pub fn core_iterations(&self) -> u64 {
         self.shared.iterations.load(Ordering::Relaxed)
     }
+
     /// Returns whether this member knows a leader of the group.
     pub fn has_leader(&self) -> bool {
         !self.slot.leader().is_none()
     }
+
     /// Returns a refused handshake which shows that some member was wiped, reverted or cloned.
     pub(crate) fn identity_conflict(&self) -> Option<String> {
         self.shared.streams.get()?.identity_conflict().map(|refusal| refusal.to_string())
     }
+
     /// Returns whether this member is a learner or is still joining the cluster.
     pub fn is_learner(&self) -> bool {
         let root = lock(&self.shared.root).clone();
@@ -257,6 +280,7 @@ impl NodeHandle {
         let known = root.members.get(&self.shared.node);
         known.map_or(!root.removed.contains(&self.shared.node), |member| member.is_learner)
     }
+
     /// Returns the member's last published status for this keyspace.
     pub fn status(&self) -> MemberStatus {
         let pressure = *lock(&self.shared.pressure);
@@ -289,19 +313,23 @@ impl NodeHandle {
         }
         status
     }
+
     /// Returns the state of this member's disks.
     pub fn disk_report(&self) -> quorate_engine::core::full_disk::DiskReport {
         self.shared.frontend.metrics.disk_report()
     }
+
     /// Returns for how long the disk of `file` has been stalled, if it is.
     pub(crate) fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
         self.shared.disk_stalled_for(file)
     }
+
     /// Returns whether the WAL has been waiting for a disk for over a second.
     #[doc(hidden)]
     pub fn is_wal_stalled(&self) -> bool {
         self.shared.is_wal_stalled()
     }
+
     /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
@@ -375,93 +403,6 @@ impl NodeHandle {
         let answer = guard.1.insert(Box::pin(request)).await;
         guard.1 = None;
         answer
-    }
-
-    /// Proposes `command` and waits until this member has applied it.
-    pub async fn propose(&self, command: Command) -> Result<Response, ApiError> {
-        self.propose_as(None, command).await
-    }
-
-    /// Like `propose`, on behalf of `caller`. Permissions are checked at apply time, against the
-    /// users and roles at that log index.
-    pub async fn propose_as(
-        &self,
-        caller: Option<Caller>,
-        command: Command,
-    ) -> Result<Response, ApiError> {
-        let permits = self.admit(caller.is_some(), &command).await?;
-
-        let group = self.slot.group;
-        let origin = self.shared.origin.load(Ordering::Relaxed);
-        let mut request = Request { caller, command };
-        self.compress(&mut request).await?;
-
-        let action = move |Token(seq)| request.into_action(group, RequestId { origin, seq });
-        let answer = match permits {
-            Some(permits) => self.request_holding(permits, action).await,
-            None => self.request(action).await,
-        };
-
-        match answer {
-            Ok(Answer::Applied { response, .. }) => Ok(response),
-            Ok(other) => unreachable!("a proposal was answered with {other:?}"),
-            Err(error) => {
-                self.shared.frontend.metrics.proposals_failed.fetch_add(1, Ordering::Relaxed);
-                Err(error)
-            }
-        }
-    }
-
-    /// Compresses the values of a write, so that no replica has to.
-    async fn compress(&self, request: &mut Request) -> Result<(), ApiError> {
-        if lock(&self.shared.root).version < ClusterVersion::V5 {
-            return Ok(());
-        }
-
-        match request.compressible_bytes(self.limits().request_bytes_max) {
-            None => {}
-            Some(..=COMPRESSION_STEP_BYTES) => Compressor::default().finish(&mut request.command),
-            Some(bytes) => Box::pin(self.compress_in_slices(&mut request.command, bytes)).await?,
-        }
-        Ok(())
-    }
-
-    /// Has the long-read worker compress a write of `bytes`, which would hold up this thread's clients.
-    async fn compress_in_slices(&self, write: &mut Command, bytes: usize) -> Result<(), ApiError> {
-        // A write that waited here would take memory that no limit counts. If the worker is that far
-        // behind, the write goes on as it is, and the core's limits apply.
-        let permits = self.permits().compressing_bytes.clone();
-        let Ok(permit) = permits.try_acquire_many_owned(bytes as u32) else { return Ok(()) };
-
-        let mut compressor = Compressor::default();
-        let mut copy = write.clone();
-        let work = self.run_in_slices(move || {
-            let _held = &permit;
-            compressor.advance(&mut copy).then(|| copy.clone())
-        });
-
-        let deadline = self.now() + self.request_timeout();
-        *write = until(&**self.clock(), deadline, work).await.ok_or(ApiError::Timeout)??;
-        Ok(())
-    }
-
-    /// Proposes a command to the root group and waits until this member has applied it.
-    pub async fn propose_cluster(&self, command: ClusterCommand) -> Result<ClusterReply, ApiError> {
-        match self.request(|token| Action::ProposeCluster { token, command }).await? {
-            Answer::Root { reply, .. } => Ok(reply),
-            other => unreachable!("a proposal to the root was answered with {other:?}"),
-        }
-    }
-
-    /// Like `propose_as`, but does not wait for the result.
-    pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
-        let group = self.slot.group;
-        // Drop the reply channel's receiver (`_`), so that the response is discarded.
-        let (token, _) = self.shared.waiters.register(None);
-        let action = Action::Propose { group, token, command: Request { caller, command } };
-        if self.shared.core.try_send(action, PENDING_PROPOSALS_MAX).is_err() {
-            self.shared.waiters.remove(token);
-        }
     }
 
     /// The barrier for a linearizable read. Returns once `view` includes every write that was
@@ -576,6 +517,7 @@ impl NodeHandle {
     pub fn now(&self) -> Mono {
         self.shared.io.clock.now()
     }
+
     /// Resolves when the member's monotonic clock reaches `at`.
     pub fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         self.shared.io.clock.sleep_until(at)
@@ -623,79 +565,6 @@ impl NodeHandle {
         (!root.downgrade.is_empty()).then(|| root.downgrade.clone())
     }
 
-    /// Changes the membership through the leader, which validates the change. Returns the added
-    /// member, if any, and the new membership.
-    pub async fn change_membership(
-        &self,
-        change: MembershipChange,
-    ) -> Result<(Option<Member>, Vec<Member>), ApiError> {
-        match self.request(|token| Action::Membership { token, change }).await? {
-            Answer::Members { member, members } => Ok((member, members)),
-            other => unreachable!("a change of the membership was answered with {other:?}"),
-        }
-    }
-
-    /// Returns the release that `member` runs, or `None` if it has not connected since this member
-    /// started.
-    pub fn release_of(&self, member: NodeId) -> Option<Release> {
-        if member == self.shared.node {
-            return Some(Release::own());
-        }
-        self.shared.streams.get()?.release(member)
-    }
-
-    /// Returns the damage that this member knows of, and what it has repaired.
-    pub fn repair_status(&self) -> RepairStatus {
-        self.shared.repair_status()
-    }
-
-    /// Starts a scrub, which checks the store and the WAL for damage. Returns a request number. The
-    /// scrub is complete once `ScrubStatus::request_done` has reached that number.
-    pub fn start_scrub(&self) -> u64 {
-        self.shared.start_scrub()
-    }
-
-    /// Sets how often and how fast the scrubber runs.
-    pub fn configure_scrub(&self, config: ScrubConfig) {
-        self.shared.configure_scrub(config);
-    }
-
-    /// Returns the cluster version and each member's upgrade state.
-    pub async fn upgrade_status(&self) -> Result<UpgradeStatus, ApiError> {
-        self.request_upgrade(|token| Action::UpgradeStatus { token }).await
-    }
-
-    /// Raises the cluster version to the newest that this member supports. No member can be rolled
-    /// back afterwards.
-    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, ApiError> {
-        self.request_upgrade(|token| Action::FinalizeUpgrade { token }).await
-    }
-
-    async fn request_upgrade(
-        &self,
-        action: fn(Token) -> Action,
-    ) -> Result<UpgradeStatus, ApiError> {
-        match self.request(action).await? {
-            Answer::Upgrade(status) => Ok(*status),
-            other => unreachable!("a question about the upgrade was answered with {other:?}"),
-        }
-    }
-
-    /// Transfers the group's leadership to `target`. This member must be the leader.
-    pub async fn move_leader(&self, target: NodeId) -> Result<(), ApiError> {
-        let group = self.slot.group;
-        self.request(|token| Action::Transfer { group, token, to: target }).await.map(drop)
-    }
-
-    /// Returns the store file's free pages to the file system, and waits until that is done.
-    /// Returns `false` without doing anything if a defragmentation is already running.
-    pub async fn defragment(&self) -> Result<bool, ApiError> {
-        match self.request(|token| Action::Defragment { token }).await? {
-            Answer::Defragmented { began } => Ok(began),
-            other => unreachable!("a defragmentation was answered with {other:?}"),
-        }
-    }
-
     /// Opens a watch stream on this keyspace.
     pub fn open_watch(&self) -> Result<WatchStream, ApiError> {
         if self.shared.is_stopping() {
@@ -735,9 +604,7 @@ impl NodeHandle {
     pub async fn stopping(&self) {
         self.shared.stopping().await;
     }
-}
 
-impl NodeHandle {
     /// Returns whether this member's replica of the keyspace has caught up enough to serve clients.
     /// The replica must be at least as new as any data that this member has ever served from the
     /// keyspace, including before a restart.

@@ -7,6 +7,7 @@
 //! `start` opens a data directory and runs the member, and `restore` creates a data directory from
 //! a backup.
 
+mod administration;
 mod failover;
 pub(crate) mod following;
 mod frontend;
@@ -19,6 +20,7 @@ pub(crate) mod long_commands;
 pub mod long_reads;
 mod metrics;
 mod observer;
+mod proposals;
 mod resize;
 mod snapshot_contents;
 pub(crate) mod sources;
