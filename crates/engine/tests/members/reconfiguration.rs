@@ -208,6 +208,34 @@ fn a_joint_replacement_is_refused_if_the_voters_that_stay_lack_a_quorum() {
     }
 }
 
+/// The membership loses the old voter before Raft's configuration does. In between, the outgoing
+/// voters seem to lack a quorum that has published its IDs.
+#[test]
+fn no_write_waits_for_a_tick_when_a_joint_replacement_ends() {
+    let (mut cluster, leader) = Cluster::led(2, 1, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let old = cluster.follower(ROOT);
+    let add = MembershipChange::Add { peer_urls: url(3), learner: true, unix_seconds: 1 };
+    let added = cluster.reconfigure(leader, add);
+    let Ok(Answer::Members { member: Some(new), .. }) = added else { panic!("{added:?}") };
+    cluster.join(new.id);
+    cluster.converge(1);
+    cluster.run(1_000);
+
+    // The write must arrive in the iteration that applies the removal.
+    cluster.plan().turn_us = 100;
+    let changes =
+        vec![MembershipChange::Promote { id: new.id }, MembershipChange::Remove { id: old }];
+    let change = MembershipChange::Joint { changes, auto_leave: true };
+    cluster.ask(leader, |token| Action::Membership { token, change });
+    cluster
+        .step_until("the removal", |it| !it.member(leader).core.root().members.contains_key(&old));
+
+    let write = cluster.put(leader, ROOT, "k", "v");
+    cluster.run_without_ticks(50);
+    assert!(matches!(cluster.answers.get(&write), Some(Ok(_))));
+}
+
 #[test]
 fn simultaneous_membership_changes_are_applied_one_after_the_other() {
     let (mut cluster, leader) = healthy();

@@ -109,7 +109,14 @@ impl<M: StateMachine> Core<M> {
         let is_leader_removed = leader_votes(&state.conf) && !leader_votes(&conf);
         state.conf = conf;
         state.commit_at_reconfiguration = commit;
-        self.review_publication();
+
+        // Writes wait for the published IDs of the root group's voters, who are now others.
+        if group == GroupId::ROOT {
+            self.review_publication();
+            for group in self.facts.host.awake() {
+                self.retry_parked(group);
+            }
+        }
 
         if is_leader_removed {
             self.replace_leader(group);

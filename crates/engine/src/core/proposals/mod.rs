@@ -262,7 +262,7 @@ impl<Q, A> Proposals<Q, A> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::{MEMBERS, facts, root_led_by};
+    use crate::core::testing::{MEMBERS, add_follower, facts, root_led_by};
     use crate::types::{Error, NodeId};
 
     const ROOT: GroupId = GroupId::ROOT;
@@ -296,6 +296,20 @@ mod tests {
         proposals.dispatch(&facts, &root, &mut queue, seq);
         assert_eq!(flushed(&mut proposals), 1);
         assert!(queue.is_empty());
+    }
+
+    #[test]
+    fn a_write_waits_if_raft_has_lost_its_leader_in_this_iteration() {
+        let mut facts = facts();
+        add_follower(&mut facts, ROOT, 10);
+        let root = root_led_by(MEMBERS[1]);
+        let mut queue = GroupQueue::default();
+        let mut proposals = Proposals::new();
+        proposals.review_publication(&facts, &root.conf);
+
+        let seq = write(&mut proposals, &facts, 1);
+        proposals.dispatch(&facts, &root, &mut queue, seq);
+        assert_eq!(queue.take_parked(), [seq]);
     }
 
     #[test]

@@ -132,7 +132,10 @@ impl<Q, A> Proposals<Q, A> {
 
         // A proposal for a disconnected leader would be lost, and its outcome unknown.
         let is_disconnected = group.leader() != facts.node() && facts.peers.is_down(group.leader());
-        if is_gated || is_disconnected || !group.has_leader() {
+        // Raft may have lost the leader in this iteration. The attempt must name the one that gets it.
+        let is_leaderless = !group.has_leader()
+            || facts.host.replica(group.id()).is_some_and(|replica| replica.leader().is_none());
+        if is_gated || is_disconnected || is_leaderless {
             queue.park(seq);
             return Route::Queued;
         }
