@@ -23,6 +23,8 @@ pub struct LogCounts {
     missing_entries: Mutex<BTreeMap<usize, String>>,
     transfers: Mutex<Vec<Transfer>>,
     snapshots: Mutex<Vec<SnapshotStep>>,
+    /// The elections that were won in the default keyspace, and in the named ones.
+    victories: [AtomicU64; 2],
 }
 
 /// A transfer of leadership that a member has begun.
@@ -67,6 +69,12 @@ impl LogCounts {
     }
     pub fn take_transfers(&self) -> Vec<Transfer> {
         std::mem::take(&mut lock(&self.transfers))
+    }
+    /// Returns the number of leaders that the default keyspace has had, or the named ones if they have
+    /// had more. That includes a winner that has crashed before it showed its status.
+    pub fn most_victories(&self) -> u64 {
+        let [default, named] = &self.victories;
+        default.load(Ordering::Relaxed).max(named.load(Ordering::Relaxed))
     }
     /// Returns and forgets the steps of snapshots since the last call.
     pub fn take_snapshots(&self) -> Vec<SnapshotStep> {
@@ -116,6 +124,9 @@ impl Subscriber for Log {
         }
 
         let (at_us, is_named) = (self.recorder.now_us(), line.fields.contains(" keyspace="));
+        if line.message.contains(" became leader at term ") {
+            self.log_counts.victories[usize::from(is_named)].fetch_add(1, Ordering::Relaxed);
+        }
         if let Some((_, to)) = line.message.split_once(" starts to transfer leadership to ") {
             lock(&self.log_counts.transfers).push(Transfer { at_us, is_named, to: to.to_owned() });
         }

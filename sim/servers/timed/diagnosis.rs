@@ -14,7 +14,6 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::KeyspaceState;
-use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -98,8 +97,7 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     let delays = Vec::from_iter(delays);
 
     let checker = lock(&run.checker);
-    let groups = [GroupId::ROOT, run.keyspace.group];
-    let elections = groups.map(|group| checker.won_elections(group)).into_iter().max().unwrap_or(0);
+    let elections = run.world.log_counts.most_victories();
     let absent_since = |from_us| {
         let is_away = |host: &usize| !checker.was_present(*host, from_us, run.now_us());
         Vec::from_iter(run.world.hosts().filter(is_away))

@@ -58,8 +58,6 @@ pub struct TimeChecker {
     pub faults: LastingFaults,
     pub(super) away: Vec<Away>,
     pub(super) tenures: BTreeMap<GroupId, Vec<Tenure>>,
-    /// The terms that have had a leader, even one that was still starting.
-    pub(super) won_terms: BTreeSet<(GroupId, u64)>,
     /// The crashes, stops and requested transfers so far, apart from those of a crash loop.
     pub(super) single_events: u64,
     last_event_us: u64,
@@ -85,7 +83,6 @@ impl TimeChecker {
             faults,
             away: Vec::new(),
             tenures: BTreeMap::new(),
-            won_terms: BTreeSet::new(),
             single_events: 0,
             last_event_us: 0,
             tiebreakers: BTreeSet::new(),

@@ -14,9 +14,6 @@ use std::collections::BTreeSet;
 /// The ticks between the campaigns of two voters.
 const CAMPAIGN_TICKS_APART: u64 = 2;
 
-/// The term of a group's first election.
-const FIRST_TERM: u64 = 2;
-
 /// A leader notices that it has lost its quorum within two election timeouts, and its followers need as
 /// long again. An election within this many can thus still be the result of a fault.
 const AFTERMATH_ELECTIONS: u64 = 4;
@@ -29,8 +26,6 @@ impl TimeChecker {
         group: GroupId,
         leader: Option<(u64, usize)>,
     ) -> Checked {
-        self.won_terms.extend(leader.map(|(term, _)| (group, term)));
-
         let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
         let is_serving = |(term, member): &(u64, usize)| {
             let mut absences = self.absences(*member, now_us, now_us);
@@ -130,13 +125,6 @@ impl TimeChecker {
             self.faults.describe(now_us)
         );
         Ok(())
-    }
-
-    /// Returns how many leaders the group may have had. The first can have come before the run was observed.
-    pub fn won_elections(&self, group: GroupId) -> u64 {
-        let terms = || self.won_terms.iter().filter(|(of, _)| *of == group).map(|(_, term)| *term);
-        let unobserved = terms().min().map_or(0, |first| first.saturating_sub(FIRST_TERM));
-        unobserved + terms().count() as u64
     }
 
     /// Returns the number of leaders that have served `group`.

@@ -251,8 +251,24 @@ impl TimeChecker {
             return tenure.from_us + 2 * write_us;
         }
 
+        if self.cannot_commit(request, tenure) {
+            return NEVER_US;
+        }
+
         // A later absence has taken the quorum, or the member can only read.
         tenure.from_us + self.timing.request_timeout_us
+    }
+
+    /// Returns whether a leader has had no quorum that syncs, neither for its first entry nor during the
+    /// request. Until that entry is committed, it cannot even serve reads.
+    fn cannot_commit(&self, request: &Request, tenure: &Tenure) -> bool {
+        let commit_us = |from_us, until_us| {
+            self.paths(Standard::MembersUsed, from_us, until_us).round_us(tenure.member, true)
+        };
+        let due_us = tenure.from_us + commit_us(tenure.from_us, tenure.from_us);
+
+        commit_us(tenure.from_us, due_us.min(request.ended_us)) >= NEVER_US
+            && commit_us(request.began_us, request.ended_us) >= NEVER_US
     }
 
     /// A member that was out of touch with a leader may be fetching a snapshot. If a crash interrupts

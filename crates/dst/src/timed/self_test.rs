@@ -59,6 +59,21 @@ fn check_requests() {
         checker.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
+    // Without a quorum that syncs, a leader serves reads only if it has committed an entry before.
+    control("slow-request", |corrupt| {
+        let mut checker = checker(None);
+        let hung_us = if corrupt { SECOND } else { MS };
+        checker.faults.0.push(LastingFault {
+            fault: Fault::HungWal,
+            members: vec![1, 2],
+            links: Vec::new(),
+            from_us: hung_us,
+            delay_us: NEVER_US,
+            gap_us: 0,
+        });
+        checker.check_wait(&request(Demand::Read, 7 * SECOND, RequestEnd::Unanswered))
+    });
+
     control("needless-failure", |corrupt| {
         let mut checker = checker(None);
         if !corrupt {
