@@ -262,7 +262,7 @@ impl<Q, A> Proposals<Q, A> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::{MEMBERS, add_follower, facts, root_led_by};
+    use crate::core::testing::{MEMBERS, facts, follow, root_led_by};
     use crate::types::{Error, NodeId};
 
     const ROOT: GroupId = GroupId::ROOT;
@@ -279,7 +279,8 @@ mod tests {
 
     #[test]
     fn a_write_waits_for_a_leader_and_for_the_published_ids() {
-        let facts = facts();
+        let mut facts = facts();
+        follow(&mut facts, ROOT, MEMBERS[1]);
         let root = root_led_by(MEMBERS[1]);
         let mut queue = GroupQueue::default();
         let mut proposals = Proposals::new();
@@ -300,8 +301,7 @@ mod tests {
 
     #[test]
     fn a_write_waits_if_raft_has_lost_its_leader_in_this_iteration() {
-        let mut facts = facts();
-        add_follower(&mut facts, ROOT, 10);
+        let facts = facts();
         let root = root_led_by(MEMBERS[1]);
         let mut queue = GroupQueue::default();
         let mut proposals = Proposals::new();

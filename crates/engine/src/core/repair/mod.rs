@@ -142,8 +142,6 @@ impl Repair {
     fn need(&self, facts: &Facts, group: &GroupState) -> resync::Need {
         let id = group.id();
 
-        // A peer that is disconnected or runs an older release never answers. Waiting until it too has
-        // failed to rebuild a damaged leaf would take forever.
         let request =
             crate::repair::RepairMessage::SnapshotRequest { group: id, at_least: LogIndex::ZERO };
         let mut sources = facts.other_replicas(group);
@@ -151,13 +149,20 @@ impl Repair {
         // One that does not work is asked last, because it may still have the only intact copy.
         sources.sort_by_key(|id| !facts.works(*id));
 
+        // If some peers work, the repair does not wait until the others too have failed to rebuild a
+        // damaged leaf. They may never answer.
+        let awaited = match sources.partition_point(|id| facts.works(*id)) {
+            0 => &sources[..],
+            working => &sources[..working],
+        };
+
         let is_quarantined = self.store.quarantined_since_ms(id).is_some();
         let trimmed = self.log.trimmed_by_peer(id);
         let lacks_entry = trimmed.is_some_and(|index| is_quarantined || index > group.applied);
         if lacks_entry {
             probe("repair/trimmed-entry-needs-snapshot");
         }
-        if !lacks_entry && !self.store.needs_snapshot(id, &sources) {
+        if !lacks_entry && !self.store.needs_snapshot(id, awaited) {
             // Only the leader knows whether its state is in doubt.
             let is_discarded = self.failures.needs_snapshot(id);
             sources.retain(|source| is_discarded && *source == group.leader());

@@ -290,7 +290,35 @@ impl GroupDamage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::{MEMBERS, facts};
+    use crate::core::repair::Repair;
+    use crate::core::testing::{MEMBERS, facts, root_led_by};
+    use quorate_storage::btree::TreeKind;
+
+    #[test]
+    fn a_peer_that_is_connected_but_silent_does_not_hold_up_a_repair() {
+        let leaf = LostLeaf {
+            group: GroupId::ROOT,
+            kind: TreeKind(1),
+            from: Bytes::new(),
+            entries: 6,
+            page: 27,
+            pages: 1,
+            checkpoint: 25,
+            crc: 0,
+        };
+        let refused_by = [MEMBERS[1]].into();
+        let page = Page { leaf: Some(leaf), refused_by, ask_at_ms: 0, is_writing: false };
+        let mut repair = Repair::new(1, Vec::new());
+        repair.store.groups.entry(GroupId::ROOT).or_default().pages.insert(0, page);
+
+        let mut facts = facts();
+        let root = root_led_by(MEMBERS[1]);
+        facts.host.silence.heard(MEMBERS[1]);
+        assert_eq!(repair.need(&facts, &root).sources, MEMBERS[1..]);
+
+        facts.host.silence.heard(MEMBERS[2]);
+        assert_eq!(repair.need(&facts, &root).sources, [], "that peer may still rebuild the leaf");
+    }
 
     #[test]
     fn only_a_snapshot_repairs_a_group_that_cannot_be_reopened() {
