@@ -48,9 +48,10 @@ impl World<User<'_>> {
         let mut rng = self.plan.stream("backup");
         let (groups, m) = (self.groups(), rng.below(self.slots.len() as u64) as usize);
         let slot = &self.slots[m];
-        let is_sound =
-            slot.live.is_some() && slot.damaged.is_none() && slot.armed_disk_fault.is_none();
-        if !is_sound || !self.is_member(m) || self.groups_on(m) != groups {
+        let is_sound = slot.damaged.is_none() && slot.armed_disk_fault.is_none();
+        // A real backup waits for the groups that a thread holds. This one uses the applier directly.
+        let is_idle = slot.live.as_ref().is_some_and(|live| live.applying.is_empty());
+        if !is_sound || !is_idle || !self.is_member(m) || self.groups_on(m) != groups {
             return Ok(());
         }
         let disk = MemDisk::new(rng.next_u64());

@@ -361,6 +361,9 @@ impl TimeChecker {
 
         // A request that meets a transfer or an election is checked once the new leader has settled.
         let latest = tenures().filter(|it| it.from_us <= until_us).max_by_key(|it| it.from_us);
+        if latest.is_some_and(|tenure| !can_elect && self.cannot_commit(request, tenure)) {
+            return Ok(());
+        }
         let settled_us = latest.map_or(0, |tenure| {
             // Even a read waits for the leader's first entry, which may be behind another write.
             let write_us = paths.demand_us(Demand::Write, request.member, tenure.member);
