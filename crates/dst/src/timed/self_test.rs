@@ -60,7 +60,7 @@ fn check_requests() {
     });
 
     // Without a quorum that syncs, a leader serves reads only if it has committed an entry before.
-    control("slow-request", |corrupt| {
+    control("unmasked-fault", |corrupt| {
         let mut checker = checker(None);
         let hung_us = if corrupt { SECOND } else { MS };
         checker.faults.0.push(LastingFault {
