@@ -121,7 +121,6 @@ impl Store {
     /// and of the tree (`group`, `kind`). Also compares those pages with any existing copies, and
     /// repairs whichever side is damaged. Returns whether it found damage.
     pub fn keep_copies(&self, group: GroupId, kind: TreeKind) -> Result<bool, StorageError> {
-        self.pager().read_copies_from(None);
         *self.0.copies() =
             Some(Copies { tree: (group, kind), file: None, offsets: BTreeMap::new() });
         self.compare_copies()
@@ -129,9 +128,12 @@ impl Store {
 
     /// Reads each page that has a second copy, and that copy, from the disk. If one of the two is
     /// damaged, rewrites it from the other. Returns whether it found any damage.
+    ///
+    /// If the disk has no space to rewrite a page, reads fall back on the copies until the next call.
     pub(super) fn compare_copies(&self) -> Result<bool, StorageError> {
         let mut copies = self.0.copies();
         let Some(copies) = copies.as_mut() else { return Ok(false) };
+        self.pager().read_copies_from(None);
         if !self.0.disk.exists(&path_for(self.path()))? {
             copies.file = None;
         }
@@ -143,7 +145,8 @@ impl Store {
             state.catalogue.trees.get(&copies.tree).cloned(),
         ];
         drop(state);
-        let (mut needed, mut was_damaged) = (Vec::new(), false);
+
+        let (mut needed, mut was_damaged, mut needs_copies) = (Vec::new(), false, false);
         for_each_node(pager, roots, |at| {
             needed.push(at);
             let Some((offset, image)) = images.find(&at) else {
@@ -156,10 +159,14 @@ impl Store {
             copies.offsets.insert(at, offset);
             if pager.is_damaged(&at)? {
                 probe("repair/essential-page-rewritten");
-                was_damaged |= self.rewrite(&at, &image)?;
+                let is_rewritten = self.rewrite(&at, &image)?;
+                was_damaged |= is_rewritten;
+                needs_copies |= !is_rewritten;
             }
             Ok(())
         })?;
+
+        pager.read_copies_from(needs_copies.then_some(images));
         copies.add(&self.0, &needed).map(|()| was_damaged)
     }
 

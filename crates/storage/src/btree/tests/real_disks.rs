@@ -73,6 +73,27 @@ fn a_deleted_file_is_restored_once_it_fits() {
 }
 
 #[test]
+fn a_second_copy_is_read_while_a_full_disk_prevents_the_repair_of_its_page() {
+    let (disk, store, tree) = filled();
+    store.keep_copies(GROUP, KIND).unwrap();
+    let (expected, nodes) = (contents(&tree.view()), store.nodes_of(GROUP));
+    drop((store, tree));
+
+    nodes.iter().for_each(|(_, offset)| disk.flip_bit(PATH, (offset + 100) * 8));
+    disk.share_blocks(PATH);
+    disk.set_capacity(Some(disk.used_bytes()));
+    let mode = crate::io::OpenMode::ReadWrite;
+    let store =
+        Store::open_or_older(Arc::new(disk.clone()), Path::new(PATH), OPTIONS, mode).unwrap();
+    store.keep_copies(GROUP, KIND).unwrap();
+    assert_eq!(contents(&store.tree(GROUP, KIND).view()), expected);
+
+    disk.set_capacity(None);
+    assert!(store.keep_copies(GROUP, KIND).unwrap());
+    assert_clean(&store);
+}
+
+#[test]
 fn a_reservation_covers_the_free_pages_that_a_copy_shares() {
     let (disk, store, mut tree) = filled();
     rewrite(&mut tree, 9);
