@@ -129,11 +129,21 @@ pub(crate) impl World {
                 *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
             })
         };
-        let waited = self.wait(Some(group), &mut |w, _| Ok(done(w)))?;
+        let mut has_lacked_space = false;
+        let waited = self.wait(Some(group), &mut |w, _| {
+            has_lacked_space |= !w.has_free_space();
+            Ok(done(w))
+        })?;
+
         // Writes to the groups checked earlier may have used up the space again.
         if !self.has_free_space() {
             return Ok(());
         }
+        // An expired lease may have freed it only just now.
+        if has_lacked_space && !done(self) {
+            return self.check_alarms_clear(group);
+        }
+
         let goal = format!(
             "the alarms {:?} of group {group} to clear, with {:?} of {} bytes in use",
             self.app.history.model(group).alarms(),
