@@ -1,6 +1,6 @@
 //! Runs the world until a goal holds, or until `kit::progress` finds that it has stalled.
 
-use crate::kit::progress::{Progress, Replica, Waited};
+use crate::kit::progress::{Progress, Replica, Waited, Work};
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
 use crate::world::{Application, World};
@@ -68,6 +68,15 @@ impl<A: Application> World<A> {
             slot.live.iter().for_each(|it| progress.repairs(m, &it.member.core.repair_status()));
         }
         progress.moves(&self.chaos.roster.root);
+
+        // A removal takes the member out of one group after another.
+        let (confs, departing) = (&self.checkers.safety.confs, self.chaos.roster.root.departing());
+        if !departing.is_empty() {
+            let mut groups = self.groups();
+            groups.retain(|group| confs.is_known(*group));
+            groups.retain(|it| confs.newest(*it).members().iter().any(|id| departing.contains(id)));
+            progress.remaining(Work("groups to leave", None, None), groups.len() as u64);
+        }
     }
 
     pub(crate) fn describe_stall(&self, only: Option<GroupId>, progress: &Progress) -> String {
