@@ -56,7 +56,7 @@ macro_rules! assert_decided {
 pub(super) use assert_decided;
 
 mod replicas;
-pub use replicas::{acknowledge, add_follower, add_leader, damage, follow, snapshot_at};
+pub use replicas::{acknowledge, add_follower, add_leader, damage, snapshot_at};
 
 pub fn group_led_by(leader: NodeId) -> GroupState {
     let mut state = root_led_by(leader);

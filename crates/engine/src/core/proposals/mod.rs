@@ -262,7 +262,7 @@ impl<Q, A> Proposals<Q, A> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::{MEMBERS, facts, follow, root_led_by};
+    use crate::core::testing::{ME, MEMBERS, add_leader, facts, root_led_by};
     use crate::types::{Error, NodeId};
 
     const ROOT: GroupId = GroupId::ROOT;
@@ -280,8 +280,8 @@ mod tests {
     #[test]
     fn a_write_waits_for_a_leader_and_for_the_published_ids() {
         let mut facts = facts();
-        follow(&mut facts, ROOT, MEMBERS[1]);
-        let root = root_led_by(MEMBERS[1]);
+        add_leader(&mut facts, ROOT, 10);
+        let root = root_led_by(ME);
         let mut queue = GroupQueue::default();
         let mut proposals = Proposals::new();
         let seq = write(&mut proposals, &facts, 1);

@@ -41,12 +41,6 @@ pub fn add_leader(facts: &mut Facts, group: GroupId, last: u64) {
     assert_eq!(facts.replica(group).role(), Role::Leader);
 }
 
-/// Makes this member's replica follow `leader`.
-pub fn follow(facts: &mut Facts, group: GroupId, leader: NodeId) {
-    receive(facts, group, leader, MessageBody::Heartbeat { commit: LogIndex::ZERO, context: 0 });
-    assert_eq!(facts.replica(group).leader(), leader);
-}
-
 /// Tells this leader that `peer` is present, and has its log up to `index`.
 pub fn acknowledge(facts: &mut Facts, group: GroupId, peer: NodeId, index: u64) {
     facts.host.silence.heard(peer);
