@@ -110,7 +110,7 @@ impl<M: StateMachine> Core<M> {
         state.conf = conf;
         state.commit_at_reconfiguration = commit;
 
-        // Writes wait for the published IDs of the root group's voters, who are now others.
+        // Writes wait until a quorum of the root group has published its IDs. That may now be so.
         if group == GroupId::ROOT {
             self.review_publication();
             for group in self.facts.host.awake() {
