@@ -64,7 +64,7 @@ pub struct TimeChecker {
     pub(super) tiebreakers: BTreeSet<usize>,
     /// For each group, the transfers to a better member that connected later than the others did.
     pub(super) late_arrivals: BTreeMap<GroupId, u64>,
-    /// The absences, by their beginning, during which a group has been moved for balance.
+    /// The absences, by their beginning, during which a group has been moved to a better survivor.
     pub(super) detours: BTreeSet<(GroupId, u64)>,
     /// The times in which a replica has failed, by group and member.
     failures: Vec<(GroupId, usize, Range<u64>)>,

@@ -90,6 +90,12 @@ impl TimeChecker {
             self.detours.extend(missed_since_us.map(|since_us| (group, since_us)));
         }
 
+        // The survivor with the longer log wins an election, even if the other one is preferred.
+        let lost = self.lost_predecessor(group, &tenure, now_us);
+        if let Some(lost) = lost.filter(|it| it.member != to) {
+            self.detours.insert((group, lost.from_us));
+        }
+
         // The successor catches up, is told to campaign, and wins.
         let paths = self.paths(Standard::MembersUsed, now_us, now_us);
         let catch_up_us = paths.demand_us(Demand::Write, to, tenure.member);
@@ -102,6 +108,13 @@ impl TimeChecker {
         let pause_us = if is_certain { transfer_us } else { failure_us };
         let resumed = Tenure { from_us: now_us + pause_us, ..tenure };
         self.tenures.entry(group).or_default().push(resumed);
+    }
+
+    /// Returns the absence of the leader before `tenure`, if that has caused the election and still lasts.
+    fn lost_predecessor(&self, group: GroupId, tenure: &Tenure, now_us: u64) -> Option<&Away> {
+        let before = self.tenures[&group].iter().rfind(|it| it.term < tenure.term)?;
+        let mut absences = self.absences(before.member, now_us, now_us);
+        absences.find(|it| it.from_us <= tenure.from_us)
     }
 
     /// A leader that is steady, and is not handing over, must stay.
