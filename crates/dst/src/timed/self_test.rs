@@ -134,4 +134,18 @@ fn check_elections() {
         }
         Ok(())
     });
+
+    // After the loss of a leader, the winner may hand over to the other survivor, but only once.
+    control("too-many-elections", |corrupt| {
+        let mut checker = checker(None);
+        checker.on_absence(NOW_US, 0, Absence::Closed);
+        checker.on_leader(NOW_US + MS, GROUP, Some((3, 1)))?;
+
+        for term in 4..if corrupt { 6 } else { 5 } {
+            let (at_us, member) = (NOW_US + term * SECOND, 2 - term as usize % 2);
+            checker.on_transfer(at_us, GROUP, member);
+            checker.on_leader(at_us + MS, GROUP, Some((term, member)))?;
+        }
+        Ok(())
+    });
 }

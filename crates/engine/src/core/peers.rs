@@ -18,6 +18,8 @@ pub struct Peers {
     /// For each member that has been absent, the time of its first message since then.
     returned_ms: BTreeMap<NodeId, u64>,
     just_returned: BTreeSet<NodeId>,
+    /// Those of `just_returned` whose process had stood still.
+    just_resumed: BTreeSet<NodeId>,
 }
 
 impl Peers {
@@ -65,6 +67,11 @@ impl Peers {
         self.just_returned.insert(peer);
     }
 
+    pub fn on_standstill_ended(&mut self, peer: NodeId, now_ms: u64) {
+        self.on_return(peer, now_ms);
+        self.just_resumed.insert(peer);
+    }
+
     /// Returns when the peer last came back, or 0 if it was never absent.
     pub fn last_return_ms(&self, peer: NodeId) -> u64 {
         self.returned_ms.get(&peer).copied().unwrap_or(0)
@@ -74,10 +81,15 @@ impl Peers {
         self.just_returned.contains(&peer)
     }
 
+    pub fn has_just_stood_still(&self, peer: NodeId) -> bool {
+        self.just_resumed.contains(&peer)
+    }
+
     /// Stops counting the returns that are `healthy_ms` old as recent, and returns whether there were any.
     pub fn forget_old_returns(&mut self, now_ms: u64, healthy_ms: u64) -> bool {
         let before = self.just_returned.len();
         self.just_returned.retain(|peer| now_ms < self.returned_ms[peer] + healthy_ms);
+        self.just_resumed.retain(|peer| self.just_returned.contains(peer));
         self.just_returned.len() < before
     }
 }

@@ -48,6 +48,25 @@ fn balancing_waits_longer_each_time_too() {
 }
 
 #[test]
+fn a_preferred_member_that_has_stood_still_waits_like_one_that_has_returned() {
+    for priority_of_others in [50, 0] {
+        let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+        let [preferred, other] = cluster.others(leader).try_into().unwrap();
+        cluster.run(7_000);
+
+        cluster.slot(preferred).paused_until_us = (cluster.now_ms() + 1_200) * 1_000;
+        cluster.run(1_500);
+        cluster.tell(preferred, Action::SetLeaderPriority(90));
+        cluster.tell(other, Action::SetLeaderPriority(priority_of_others));
+        cluster.tell(leader, Action::SetLeaderPriority(priority_of_others));
+
+        cluster.run(4_000);
+        assert_eq!(cluster.leader(ROOT), Some(leader));
+        cluster.run_until("it leads", 2_000, |it| it.leader(ROOT) == Some(preferred));
+    }
+}
+
+#[test]
 fn an_operators_choice_holds_for_ten_minutes() {
     let (mut cluster, preferred, [to, _]) = with_preferred_leader();
     cluster.call(preferred, |token| Action::Transfer { group: ROOT, token, to }).unwrap();

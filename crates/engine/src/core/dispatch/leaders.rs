@@ -6,7 +6,7 @@ use crate::core::group_state::GroupState;
 use crate::core::leadership::{Occasion, Prospect, Situation, Unfit};
 use crate::core::{Core, Group};
 use crate::extension::CoreHooks;
-use crate::multiraft::wire::Candidacy;
+use crate::multiraft::wire::{Candidacy, HealthReport};
 use crate::types::health::Resource;
 use crate::types::transfer::TransferReason;
 use crate::types::version::ClusterVersion;
@@ -113,6 +113,16 @@ impl<M: StateMachine> Core<M> {
             self.announce_candidacy();
             self.rebalance_leaders();
         }
+    }
+
+    pub(super) fn on_health_report(&mut self, from: NodeId, report: HealthReport) {
+        // A member that keeps standing still has only outdated reports to compare itself
+        // with. It never finds itself impaired, so it goes on claiming its priority.
+        if self.health.ends_standstill(&self.facts, from, &report) {
+            self.facts.peers.on_standstill_ended(from, self.facts.now_ms);
+        }
+
+        self.health.on_report(&self.facts, from, report);
     }
 
     /// Hands the group over if this member leads it and is unfit to. Returns whether that is so.

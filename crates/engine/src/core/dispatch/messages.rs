@@ -59,7 +59,7 @@ impl<M: StateMachine> Core<M> {
 
             // Leadership and quiescence.
             NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
-            NodeMessage::Health(report) => self.health.on_report(&self.facts, from, *report),
+            NodeMessage::Health(report) => self.on_health_report(from, *report),
             NodeMessage::LeaderChosen { group, member } => self.on_leader_chosen(group, member),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
 

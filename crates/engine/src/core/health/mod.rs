@@ -173,6 +173,11 @@ impl Health {
         self.on_delay(facts, Resource::Wal, ms.min(ticked_ms));
     }
 
+    /// Returns whether `report` is that peer's first after it has stood still for an election timeout.
+    pub fn ends_standstill(&self, facts: &Facts, from: NodeId, report: &HealthReport) -> bool {
+        self.peers.get(&from).is_some_and(|peer| peer.has_stood_still(facts, from, report))
+    }
+
     pub fn on_report(&mut self, facts: &Facts, from: NodeId, report: HealthReport) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let late_ms = peer.on_report(facts, report);

@@ -48,8 +48,7 @@ impl Peer {
             self.steady_since_ms = facts.now_ms;
         }
 
-        // The clock of a new process can be anywhere, which at worst makes one report look late.
-        let apart_ms = self.report.as_ref().and_then(|it| report.sent_ms.checked_sub(it.sent_ms));
+        let apart_ms = self.ms_between_reports(&report);
         if apart_ms.is_none_or(|ms| ms >= facts.election_ms()) {
             self.running_since_ms = facts.now_ms;
         }
@@ -60,6 +59,18 @@ impl Peer {
         self.heard_ms = facts.now_ms;
         self.report = Some(report);
         late_ms
+    }
+
+    /// Returns whether the peer, which is `id`, has stood still for an election timeout before it sent `next`.
+    /// A connection that has not broken loses no report.
+    pub fn has_stood_still(&self, facts: &Facts, id: NodeId, next: &HealthReport) -> bool {
+        let has_gap = self.ms_between_reports(next).is_some_and(|ms| ms >= facts.election_ms());
+        has_gap && facts.peers.connected_since(id).is_none_or(|since_ms| since_ms <= self.heard_ms)
+    }
+
+    /// The clock of a new process can be anywhere, which at worst makes one report look late.
+    fn ms_between_reports(&self, next: &HealthReport) -> Option<u64> {
+        next.sent_ms.checked_sub(self.report.as_ref()?.sent_ms)
     }
 
     fn silence_ms(&self, facts: &Facts) -> u64 {

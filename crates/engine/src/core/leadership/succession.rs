@@ -166,11 +166,13 @@ impl Leadership {
             return Choice::Stay;
         }
 
-        // A tiebreaker serves no clients, so even a member that may soon fail again is better.
+        // A tiebreaker serves no clients, so even a member that may soon fail again is better. But one
+        // that keeps standing still cannot finish an election.
         let is_tiebreaker = self.candidacies.own_rank(facts, group.id()) == Rank::Tiebreaker;
         let is_healthy = |id: NodeId| {
             facts.host.silence.is_present(id)
                 && (is_tiebreaker || !facts.peers.has_just_returned(id))
+                && !facts.peers.has_just_stood_still(id)
                 && !facts.verdicts.hung_peers.contains(&id)
                 && !situation.suspects.contains(&id)
                 && group.alarms.iter().all(|(member, _)| *member != id)
