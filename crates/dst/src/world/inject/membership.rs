@@ -115,6 +115,7 @@ impl<A: Application> World<A> {
             targets.extend(more);
         }
         all.extend(targets);
+        all.extend(self.conf_of_pending_creation());
         all
     }
 

@@ -14,7 +14,7 @@ use crate::plan::SECOND;
 use crate::world::{Application, World};
 use crate::{ensure, rule};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
-use quorate_engine::types::{ClusterCommand, GroupId, NodeId};
+use quorate_engine::types::{ClusterCommand, ConfState, GroupId, NodeId};
 use quorate_raft::types::prng::Prng;
 
 impl<A: Application> World<A> {
@@ -46,7 +46,10 @@ impl<A: Application> World<A> {
         };
         if self.plan.loses_member_in_moves() {
             match &mut command {
-                PlaceCommand::Create { copies, .. } => *copies = 3,
+                // Like the API, name the members that must get no replica because they do not work.
+                PlaceCommand::Create { copies, away, .. } => {
+                    (*copies, *away) = (3, self.lost_voters())
+                }
                 PlaceCommand::Want { copies, pins, .. } => {
                     *copies = 3;
                     if !pins.is_empty() {
@@ -57,6 +60,17 @@ impl<A: Application> World<A> {
             }
         }
         self.propose_root_after(1, Fault::MoveGroup, ClusterCommand::Place(command));
+    }
+
+    /// Returns the configuration of a keyspace whose creation may be under way, if so many members are
+    /// drained that it gets only two replicas.
+    pub(super) fn conf_of_pending_creation(&self) -> Option<ConfState> {
+        let roster = &self.chaos.roster;
+        let mut voters = Vec::from_iter(roster.root.staying());
+        voters.retain(|id| !roster.root.catalogue.is_drained(*id));
+
+        let is_pending = self.plan.loses_member_in_moves() && !roster.proposals.is_empty();
+        (is_pending && voters.len() == 2).then(|| ConfState { voters, ..ConfState::default() })
     }
 
     /// Creates the first keyspace that is replicated on only some members, before the faults begin.
