@@ -3,7 +3,7 @@
 //! The answer to any request for a chunk is valid, but each request costs a whole chunk. On a narrow
 //! link the repetitions would delay the next chunk, and so cause ever more of them. A chunk that
 //! arrives twice proves that it was slow and not lost, so the timer then adopts the measured time.
-//! A loss alone does not slow the retries.
+//! A loss alone does not slow the retries. Nor does a stall, after which the copies arrive together.
 
 use crate::apply::snapshots::PIN_IDLE_MS;
 
@@ -23,6 +23,8 @@ pub(super) struct ChunkTimer {
     wanted_ms: u64,
     /// How long the previous chunk took from its first request.
     took_ms: u64,
+    /// When the previous chunk last arrived.
+    arrived_ms: u64,
     /// When the awaited chunk was last requested.
     asked_ms: u64,
     progress_ms: u64,
@@ -40,6 +42,7 @@ impl ChunkTimer {
             retry_ms: shortest_retry_ms,
             wanted_ms: 0,
             took_ms: 0,
+            arrived_ms: 0,
             asked_ms: 0,
             progress_ms: 0,
             repeats: 0,
@@ -57,8 +60,9 @@ impl ChunkTimer {
     /// Records the arrival of the awaited chunk.
     pub fn on_chunk(&mut self, now_ms: u64) {
         self.took_ms = now_ms - self.wanted_ms;
+        self.arrived_ms = now_ms;
         self.surplus += std::mem::take(&mut self.repeats);
-        self.retry_ms = self.retry_ms.min(self.measured_retry_ms());
+        self.retry_ms = self.retry_ms.min(self.retry_ms_for(self.took_ms));
     }
 
     /// Records the arrival of a chunk that had arrived before.
@@ -68,14 +72,17 @@ impl ChunkTimer {
             return;
         }
         self.surplus -= 1;
-        self.retry_ms = self.measured_retry_ms();
+
+        let apart_ms = now_ms - self.arrived_ms;
+        self.retry_ms = self.retry_ms_for(self.took_ms.min(apart_ms));
+        self.arrived_ms = now_ms;
 
         // The link works, and the awaited chunk was queued behind this one.
         self.progress_ms = now_ms;
     }
 
-    fn measured_retry_ms(&self) -> u64 {
-        (2 * self.took_ms).clamp(self.shortest_retry_ms, RETRY_MS_MAX)
+    fn retry_ms_for(&self, chunk_ms: u64) -> u64 {
+        (2 * chunk_ms).clamp(self.shortest_retry_ms, RETRY_MS_MAX)
     }
 
     /// Returns whether to request the awaited chunk again, and records that request.
@@ -120,18 +127,28 @@ mod tests {
     #[test]
     fn a_chunk_that_arrives_twice_makes_the_timer_wait_twice_as_long_as_it_took() {
         let mut timer = after_a_retry(3_000);
-        timer.on_repetition(4_000);
-        assert!(!timer.take_retry(9_999));
-        assert!(timer.take_retry(10_000));
+        timer.on_repetition(6_000);
+        assert!(!timer.take_retry(11_999));
+        assert!(timer.take_retry(12_000));
+    }
+
+    #[test]
+    fn a_stall_does_not_slow_the_retries() {
+        let mut timer = after_a_retry(14_000);
+        timer.on_repetition(14_001);
+        assert!(timer.take_retry(14_001 + RETRY_MS));
     }
 
     #[test]
     fn a_fast_chunk_restores_the_shortest_interval() {
         let mut timer = after_a_retry(3_000);
-        timer.on_repetition(3_000);
-        timer.on_chunk(3_100);
-        timer.on_request(3_100);
-        assert!(timer.take_retry(3_100 + RETRY_MS));
+        timer.on_repetition(6_000);
+        timer.on_chunk(6_100);
+
+        timer.on_request(6_100);
+        timer.on_chunk(6_200);
+        timer.on_request(6_200);
+        assert!(timer.take_retry(6_200 + RETRY_MS));
     }
 
     #[test]
