@@ -11,7 +11,7 @@ use quorate_dst::kit::trace::names::MemberNames;
 use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes, text};
 use quorate_dst::timed::{Device, LastingFaults};
 use quorate_raft::types::prng::Prng;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// Maximum number of lines kept for a failure report or an event log.
@@ -37,6 +37,7 @@ pub struct Recorder {
     broken: Mutex<Option<Violation>>,
     /// The lasting faults of a timed run, by which the disks and the network delay their work.
     pub lasting_faults: OnceLock<LastingFaults>,
+    store_delayed_us: Mutex<BTreeMap<usize, u64>>,
 }
 
 impl Recorder {
@@ -54,6 +55,7 @@ impl Recorder {
             coverage: Mutex::default(),
             broken: Mutex::new(None),
             lasting_faults: OnceLock::new(),
+            store_delayed_us: Mutex::default(),
         })
     }
 
@@ -106,7 +108,18 @@ impl Recorder {
     /// Returns by how much the lasting faults delay a sync that begins now.
     pub fn lasting_sync_us(&self, host: usize, device: Device) -> u64 {
         let faults = self.lasting_faults.get().into_iter();
-        self.count_delays(faults.flat_map(|it| it.sync_delays(host, device, self.now_us())))
+        let delay_us =
+            self.count_delays(faults.flat_map(|it| it.sync_delays(host, device, self.now_us())));
+
+        if device == Device::Store && delay_us > 0 {
+            lock(&self.store_delayed_us).entry(host).or_insert(self.now_us());
+        }
+        delay_us
+    }
+
+    /// Returns when a lasting fault has first delayed a sync of the host's store.
+    pub fn store_delayed_us(&self, host: usize) -> Option<u64> {
+        lock(&self.store_delayed_us).get(&host).copied()
     }
 
     /// Returns by how much the lasting faults delay a message that is sent now.

@@ -27,7 +27,7 @@ pub(super) fn spawn(run: &Arc<TimedRun>) {
     }
 }
 
-/// Tells the checker of the members' priorities, and of the WALs that have begun to wait for ever.
+/// Tells the checker of the members' priorities, and of the disks that have begun to make them wait.
 pub(super) fn observe_members(world: &World, checker: &mut TimeChecker) {
     for host in world.hosts() {
         let Some(process) = world.member_process(host) else { continue };
@@ -35,6 +35,9 @@ pub(super) fn observe_members(world: &World, checker: &mut TimeChecker) {
 
         if let Some(at_us) = process.take_core_hang_us() {
             checker.on_absence(at_us, host, Absence::Hung);
+        }
+        if let Some(at_us) = world.recorder.store_delayed_us(host) {
+            checker.on_store_delayed(at_us, host);
         }
     }
 }

@@ -72,6 +72,8 @@ pub struct TimeChecker {
     pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
     pub is_masking_checked: bool,
+    /// When a fault has first delayed a sync of each member's store. Until then, nothing reveals it.
+    pub(super) store_delayed_us: BTreeMap<usize, u64>,
     /// When a frozen member has last resumed.
     thawed_us: Option<u64>,
 }
@@ -91,6 +93,7 @@ impl TimeChecker {
             failures: Vec::new(),
             snapshots: BTreeMap::new(),
             is_masking_checked: true,
+            store_delayed_us: BTreeMap::new(),
             thawed_us: None,
         }
     }
@@ -137,7 +140,8 @@ impl TimeChecker {
     pub(super) fn masked_at_us(&self, now_us: u64) -> u64 {
         let onsets = self.faults.begun_by(now_us).map(|it| it.from_us);
         let absences = self.away.iter().flat_map(|it| [it.from_us, it.until_us]);
-        let events = absences.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
+        let events = absences.chain(self.store_delayed_us.values().copied());
+        let events = events.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
         let latest_us = onsets.chain(events).max().unwrap_or(0);
         let mut noticed_us = latest_us + MASKING_ELECTIONS * self.timing.election_us;
 
@@ -153,6 +157,10 @@ impl TimeChecker {
             noticed_us = noticed_us.max(forgotten_us + self.timing.election_us);
         }
         noticed_us + transfer_us
+    }
+
+    pub fn on_store_delayed(&mut self, now_us: u64, member: usize) {
+        self.store_delayed_us.entry(member).or_insert(now_us);
     }
 
     pub fn on_single_event(&mut self, now_us: u64) {

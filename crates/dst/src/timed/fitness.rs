@@ -75,8 +75,13 @@ impl TimeChecker {
             return false;
         }
 
+        // A store is synced only for a checkpoint.
+        let is_known =
+            |cause: &Cause| *cause != Cause::Store || self.store_delayed_us.contains_key(&member);
+
         let is_independent = paths.without(member).is_steady(other);
-        if DISKS.iter().any(|disk| paths.repeated_wait_us(member, *disk) >= NEVER_US) {
+        let mut disks = DISKS.into_iter().filter(is_known);
+        if disks.any(|disk| paths.repeated_wait_us(member, disk) >= NEVER_US) {
             return is_independent;
         }
 
@@ -85,7 +90,7 @@ impl TimeChecker {
             return false;
         }
 
-        let mut causes = paths.causes(member, other).into_iter();
+        let mut causes = paths.causes(member, other).into_iter().filter(is_known);
         causes.any(|cause| {
             paths.is_slower(member, other, cause) && (is_independent || !DISKS.contains(&cause))
         })

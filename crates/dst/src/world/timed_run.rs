@@ -188,8 +188,12 @@ impl<A: Application> World<A> {
             total_us += delay_us;
         }
 
-        if total_us >= NEVER_US && device == Device::Wal {
-            run.checker.on_absence(self.now_us, m, Absence::Hung);
+        match device {
+            Device::Wal if total_us >= NEVER_US => {
+                run.checker.on_absence(self.now_us, m, Absence::Hung)
+            }
+            Device::Store if total_us > 0 => run.checker.on_store_delayed(self.now_us, m),
+            Device::Wal | Device::Store => {}
         }
         total_us
     }
