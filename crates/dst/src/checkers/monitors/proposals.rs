@@ -23,6 +23,8 @@ struct Proposal {
     deadline_ms: u64,
     stamp: Term,
     attempt: Attempt,
+    /// The highest term of the entries that the member has applied since the request.
+    applied_term: Term,
     /// The member to which the latest attempt was forwarded.
     leader: Option<NodeId>,
     /// Whether that member has reconnected in this iteration, and has not got the attempt again.
@@ -45,9 +47,15 @@ impl Proposals {
     }
 
     pub fn on_request(&mut self, seq: u64, group: GroupId, deadline_ms: u64) {
-        let (stamp, attempt) = (Term::ZERO, Attempt::Due);
-        let proposal =
-            Proposal { group, deadline_ms, stamp, attempt, leader: None, awaits_repetition: false };
+        let proposal = Proposal {
+            group,
+            deadline_ms,
+            stamp: Term::ZERO,
+            attempt: Attempt::Due,
+            applied_term: Term::ZERO,
+            leader: None,
+            awaits_repetition: false,
+        };
         self.pending.insert(seq, proposal);
     }
 
@@ -109,7 +117,11 @@ impl Proposals {
                 "resent-too-early",
                 "call {seq} of member {m} appears in term {stamp}, after {proposal:?}"
             );
-            (proposal.stamp, proposal.attempt) = (stamp, Attempt::Open);
+
+            // An entry that has waited for the WAL may be known to be lost by the time it is written.
+            let is_lost = leader.is_none() && stamp < proposal.applied_term;
+            let attempt = if is_lost { Attempt::Due } else { Attempt::Open };
+            (proposal.stamp, proposal.attempt) = (stamp, attempt);
             (proposal.leader, proposal.awaits_repetition) = (leader, false);
         }
         Ok(())
@@ -142,6 +154,9 @@ impl Proposals {
 
     pub fn on_applied(&mut self, group: GroupId, term: Term, is_snapshot: bool) {
         for it in self.pending.values_mut().filter(|it| it.group == group) {
+            if !is_snapshot {
+                it.applied_term = term;
+            }
             match it.attempt {
                 // The core looks for lost proposals only at the end of the iteration.
                 Attempt::Open | Attempt::JustLost if is_snapshot && it.stamp <= term => {
@@ -209,6 +224,13 @@ pub(super) fn self_check() {
             proposals.on_attempt(0, 1, Term(4), None)
         });
     }
+    control("resent-too-early", |corrupt| {
+        let mut proposals = Proposals::default();
+        proposals.on_request(1, GroupId::ROOT, 70);
+        proposals.on_applied(GroupId::ROOT, Term(if corrupt { 2 } else { 3 }), false);
+        proposals.on_attempt(0, 1, Term(2), None)?;
+        proposals.on_attempt(0, 1, Term(4), Some(NodeId(2)))
+    });
     control("lost-not-resent", |corrupt| {
         let mut proposals = sent();
         proposals.on_applied(GroupId::ROOT, Term(4), false);
