@@ -8,7 +8,7 @@ use crate::kit::raft::{Checked, Violation};
 use crate::plan::SECOND;
 use crate::rule;
 use crate::world::{Application, Condition, Event, World};
-use quorate_engine::types::{ConfState, NodeId};
+use quorate_engine::types::{ConfState, GroupId, NodeId};
 use std::collections::BTreeSet;
 
 impl<A: Application> World<A> {
@@ -241,6 +241,8 @@ impl<A: Application> World<A> {
         if self.now_us < self.decisive_calls_us().end + self.plan.timeout_us {
             return Ok(true);
         }
+
+        waiting.retain(|it| !self.needs_absent_voter(*it));
         for group in waiting {
             let service = &self.service;
             let what = if service.asked.contains(&group) && !service.acks.contains_key(&group) {
@@ -256,6 +258,21 @@ impl<A: Application> World<A> {
                 .or_fail(rule!("no-service"), &goal)?;
         }
         Ok(false)
+    }
+
+    /// Returns whether the group has no leader because of a torn entry that only a member which is down
+    /// can decide about. See "An interrupted write can make a quorum wait" in `docs/failures.md`.
+    fn needs_absent_voter(&self, group: GroupId) -> bool {
+        if self.service.down.is_empty() || self.leader_of(group).is_some() {
+            return false;
+        }
+
+        let log_of = |m: usize| self.checkers.safety.synced_log(self.slots[m].node, group);
+        let logs = Vec::from_iter(self.up().into_iter().filter_map(log_of));
+        let has_intact_copy = |index, term| {
+            logs.iter().any(|log| log.terms.get(index) == term && !log.torn.contains(index))
+        };
+        logs.iter().any(|log| log.torn.iter().any(|it| !has_intact_copy(it, log.terms.get(it))))
     }
 }
 
