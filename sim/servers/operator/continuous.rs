@@ -40,7 +40,7 @@ use quorate_engine::io::{Disk, MemDisk};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -57,6 +57,8 @@ struct Log {
     covered: Mutex<Vec<(u64, u64)>>,
     /// When the number of keyspaces that are up to date rose.
     advances_us: Mutex<Vec<u64>>,
+    /// When the process first reported a keyspace. Before that, it reads the backup that it continues.
+    opened_us: OnceLock<u64>,
 }
 
 impl Observer for Log {
@@ -66,6 +68,10 @@ impl Observer for Log {
         lock(&self.advances_us).extend((followed(status) > followed(&latest)).then_some(now_us));
         lock(&self.covered).push((now_us, status.covered_ms));
         latest.clone_from(status);
+
+        if !status.keyspaces.is_empty() && self.opened_us.set(now_us).is_ok() {
+            self.recorder.note(|| "backup: has opened its history".to_owned());
+        }
     }
 
     fn log(&self, message: &str) {
@@ -184,6 +190,7 @@ impl Backup {
             status: Mutex::default(),
             covered: Mutex::default(),
             advances_us: Mutex::default(),
+            opened_us: OnceLock::new(),
         });
         let (clock, link) = (Arc::default(), Arc::default());
 
@@ -258,12 +265,11 @@ impl Backup {
         let recovered_us = lock(&log.covered).iter().find(|it| it.1 > proof_ms).map(|it| it.0);
         // More advances than keyspaces are repeated work.
         let keyspaces = lock(&log.status).keyspaces.len();
-        let mut stalled_us = since_us + SILENCE_US;
 
-        // A new process first reads the backup that it continues.
-        if keyspaces == 0 {
-            stalled_us = stalled_us.max(self.bucket.read_us.load(Ordering::Relaxed) + SILENCE_US);
-        }
+        // Reads are progress only until the history is open.
+        let opened_us = log.opened_us.get().copied().unwrap_or(u64::MAX);
+        let read_us = self.bucket.read_us.load(Ordering::Relaxed).min(opened_us);
+        let mut stalled_us = since_us.max(read_us) + SILENCE_US;
         for &at_us in lock(&log.advances_us).iter().filter(|it| **it > since_us).take(keyspaces) {
             if at_us <= stalled_us {
                 stalled_us = at_us + SILENCE_US;
