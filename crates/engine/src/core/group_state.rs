@@ -22,6 +22,8 @@ pub struct GroupState {
     pub led_since_ms: u64,
     /// When this member last became a candidate.
     pub campaign_began_ms: u64,
+    /// The votes that have split since this member last knew a leader.
+    pub split_votes: u8,
     /// Counts down the ticks after this member has stopped leading. Until it reaches zero, node
     /// heartbeats report the leader as missing, to wake quiesced followers that still believe that
     /// this member leads.
@@ -52,6 +54,7 @@ impl GroupState {
             },
             led_since_ms: 0,
             campaign_began_ms: 0,
+            split_votes: 0,
             deposed_ticks: 0,
             conf: boot.conf.clone(),
             commit_at_reconfiguration: LogIndex::ZERO,

@@ -158,8 +158,11 @@ impl<M: StateMachine> Core<M> {
         if role == Role::Candidate && is_new_term {
             state.campaign_began_ms = now_ms;
         }
-        if before.role == Role::Candidate && role == Role::Follower && !is_new_term {
+        if state.has_leader() {
+            state.split_votes = 0;
+        } else if before.role == Role::Candidate && role == Role::Follower && !is_new_term {
             self.leadership.candidacies.repeat_split_vote(&self.facts, state, &mut self.decisions);
+            state.split_votes = state.split_votes.saturating_add(1);
         }
         self.leadership.requests.on_leader(&self.facts, state, &mut self.decisions);
         self.carry_out();

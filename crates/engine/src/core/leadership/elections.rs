@@ -69,11 +69,13 @@ impl Candidacies {
     }
 
     /// Staggers the campaigns after a split vote. They are at least as far apart as the lost one
-    /// took, because with less than that the vote would split again every time.
+    /// took, because with less than that the vote would split again every time. A member may have seen
+    /// only a part of that time, so the gap doubles with each further split.
     pub fn repeat_split_vote(&self, facts: &Facts, group: &GroupState, out: &mut Decisions) {
         let took_ms = facts.now_ms - group.campaign_began_ms;
         let apart_ms = u64::from(TICKS_APART) * facts.config.tick_ms;
         let stretch = u32::try_from(took_ms.div_ceil(apart_ms).max(1)).unwrap_or(u32::MAX);
+        let stretch = stretch.saturating_mul(2u32.saturating_pow(group.split_votes.into()));
 
         let stagger = self.campaign_delay(facts, group, NodeId::NONE).saturating_mul(stretch);
 

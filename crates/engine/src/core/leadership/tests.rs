@@ -243,3 +243,27 @@ fn a_day_in_the_lead_erases_the_earlier_losses() {
     }
     assert_eq!(leader.successor(Occasion::Review), Some(TWO));
 }
+
+#[test]
+fn each_further_split_vote_doubles_the_gap_between_the_campaigns() {
+    let mut facts = facts();
+    let mut leadership = Leadership::default();
+    for (peer, priority) in [(TWO, 90), (THREE, 10)] {
+        facts.peers.set_connected(peer, true, 0);
+        facts.host.silence.heard(peer);
+        let candidacy = Candidacy { process: peer.0, priority, is_stopping: false };
+        leadership.candidacies.on_candidacy(0, peer, candidacy);
+    }
+
+    let ticks_after = |split_votes| {
+        let group = GroupState { split_votes, ..root_led_by(NodeId::NONE) };
+        let mut out = Decisions::default();
+        leadership.candidacies.repeat_split_vote(&facts, &group, &mut out);
+
+        match out.take()[..] {
+            [Decision::Step(ROOT, Input::Hurry { ticks })] => ticks,
+            ref other => panic!("decided {other:?}"),
+        }
+    };
+    assert_eq!([0, 1, 2, u8::MAX].map(ticks_after), [4, 6, 10, u32::MAX]);
+}
