@@ -41,6 +41,7 @@ use exposure::Exposure;
 use model::{History, Window, check_state};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_dst::rule;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -300,9 +301,20 @@ impl Operator {
         change(lock(&self.histories).last_mut().expect("the first step creates a cluster"))
     }
 
+    /// A power failure can leave a peer's handshake waiting for its timeout. Until then, that peer's
+    /// replicas may lag by more than later steps allow.
+    async fn wait_until_connected(&self) -> Checked {
+        let is_connected = || {
+            let nodes = Vec::from_iter(self.world.hosts().filter_map(|host| self.world.node(host)));
+            nodes.iter().all(|from| nodes.iter().all(|to| from.reaches(to.member_id())))
+        };
+        self.world.wait_for(rule!("no-service"), "all members to be connected", is_connected).await
+    }
+
     /// Waits until every member serves every keyspace, and checks what each serves.
     async fn check_cluster(&self, step: &str) -> Checked {
         self.exposure.run_out().await;
+        self.wait_until_connected().await?;
         for host in self.world.hosts() {
             let from_us = self.now_us();
             let observed = self.client.observe(host).await;
