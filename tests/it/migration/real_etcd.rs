@@ -111,7 +111,7 @@ fn leases_are_renewed_through_a_grpc_proxy() {
     }
 }
 
-#[requires(quorate, etcd_35)]
+#[requires(quorate, etcd, etcd_35)]
 #[test]
 fn clients_are_seen_through_a_separate_http_port() {
     let url = format!("http://127.0.0.1:{}", free_port());
@@ -232,7 +232,7 @@ fn a_jwt_of_the_source_works_without_its_key() {
     assert_eq!(get(old, &log_in(new, "ann"), "ann"), "ok");
 }
 
-#[requires(quorate, etcd_35)]
+#[requires(quorate, etcd, etcd_35)]
 #[test]
 fn a_revoked_permission_needs_no_snapshot() {
     let source = etcd_with_users(&[]);
@@ -245,7 +245,7 @@ fn a_revoked_permission_needs_no_snapshot() {
     assert_eq!(calls(old, "Snapshot"), 1.0);
 }
 
-#[requires(quorate, etcd_35)]
+#[requires(quorate, etcd, etcd_35)]
 #[test]
 fn the_sources_trouble_and_refusals_reach_the_client() {
     let mut source = started(etcd(&[]));

@@ -116,7 +116,7 @@ fn a_lease_holder_that_stays_behind_is_reported() {
     }
 }
 
-#[requires(quorate, etcd_35)]
+#[requires(quorate, etcd, etcd_35)]
 #[test]
 fn keys_of_the_v2_api_are_not_left_behind_unreported() {
     let source = started(etcd(&["--enable-v2"]));
