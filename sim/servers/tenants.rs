@@ -159,8 +159,21 @@ impl Tenant {
             let history_revisions = Some(HISTORY_REVISIONS);
             let limits = Some(own::KeyspaceLimits { history_revisions, ..Default::default() });
             self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
+            self.wait_until_known_everywhere().await;
         }
         created
+    }
+
+    /// A member goes by the old limits until it has applied the change, which a partition can put off.
+    async fn wait_until_known_everywhere(&self) {
+        let world = &self.world;
+        let applied =
+            || world.hosts().filter_map(|it| Some(world.node(it)?.status().applied_index));
+        let changed_at = applied().max();
+
+        while applied().any(|index| Some(index) < changed_at) && !world.is_quiet() {
+            world.sleep_us(world.plan.tick_us).await;
+        }
     }
 
     /// Checks that a random member lists the keyspace in `phase`, if it answers at all.
