@@ -205,6 +205,12 @@ impl TimedRun {
         }
 
         for group in [GroupId::ROOT, self.keyspace.group] {
+            for host in world.hosts() {
+                if let Some(node) = world.node(host) {
+                    checker.on_readiness(self.now_us(), group, host, node.is_group_current(group));
+                }
+            }
+
             let leadership = |host| {
                 let node = world.node(host)?.of_group(group)?;
                 (node.status().leader == node.member_id()).then_some((node.raft_term(), host))

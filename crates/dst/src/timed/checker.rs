@@ -74,6 +74,8 @@ pub struct TimeChecker {
     pub is_masking_checked: bool,
     /// When a fault has first delayed a sync of each member's store. Until then, nothing reveals it.
     pub(super) store_delayed_us: BTreeMap<usize, u64>,
+    /// When each replica was first seen to be current after its member's latest start.
+    pub(super) caught_up_us: BTreeMap<(GroupId, usize), u64>,
     /// When a frozen member has last resumed.
     thawed_us: Option<u64>,
 }
@@ -94,6 +96,7 @@ impl TimeChecker {
             snapshots: BTreeMap::new(),
             is_masking_checked: true,
             store_delayed_us: BTreeMap::new(),
+            caught_up_us: BTreeMap::new(),
             thawed_us: None,
         }
     }
@@ -206,6 +209,12 @@ impl TimeChecker {
         if let Some(last) = self.snapshots.get_mut(&(group, member)).and_then(|it| it.last_mut()) {
             last.end = last.end.max(now_us);
         }
+    }
+
+    /// Records whether `member` has caught up in `group` since its start.
+    pub fn on_readiness(&mut self, now_us: u64, group: GroupId, member: usize, is_current: bool) {
+        let caught_up_us = self.caught_up_us.entry((group, member)).or_default();
+        *caught_up_us = if is_current { now_us.min(*caught_up_us) } else { NEVER_US };
     }
 
     /// Records the priority for leadership with which `member` has started.

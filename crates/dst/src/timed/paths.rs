@@ -168,6 +168,11 @@ impl Paths<'_> {
         }
     }
 
+    /// Returns whether the member's store is so slow that its backlog has no bound.
+    pub fn is_store_overloaded(&self, member: usize) -> bool {
+        self.checkpoint_us(member) >= NEVER_US
+    }
+
     /// A starved process may be waiting when the work arrives, and may have to wait again before its end.
     fn cpu_us(&self, member: usize) -> u64 {
         2 * self.delay_us(|it| it.fault == Fault::Starved && it.affects(member))

@@ -81,7 +81,7 @@ impl TimeChecker {
 
     /// Checks only that the faults explain how long the request has taken.
     pub fn check_wait(&self, request: &Request) -> Checked {
-        if self.cannot_catch_up(request) {
+        if self.cannot_catch_up(request) || self.awaits_overloaded_store(request) {
             return Ok(());
         }
 
@@ -150,6 +150,16 @@ impl TimeChecker {
         is_hung && is_refused && self.may_be_catching_up(member, ended_us)
     }
 
+    /// Returns whether the request began while its member was catching up after a restart, with more
+    /// writes to apply than its store can save in any bounded time.
+    fn awaits_overloaded_store(&self, request: &Request) -> bool {
+        let Request { group, member, began_us, ended_us, .. } = *request;
+        let caught_up_us = self.caught_up_us.get(&(group, member));
+        let paths = self.paths(Standard::MembersUsed, began_us, ended_us);
+
+        caught_up_us.is_some_and(|at_us| began_us < *at_us) && paths.is_store_overloaded(member)
+    }
+
     /// Returns the part of the request's time in which its member was present, if there is one.
     fn attended(&self, request: &Request) -> Option<(u64, u64)> {
         let formed_us = FORMING_ELECTIONS * self.timing.election_us;
@@ -212,7 +222,7 @@ impl TimeChecker {
         }
 
         // A member that was cut off may need a snapshot, which hides whether the write has taken effect.
-        let has_met_snapshot = self.snapshots_met(request).next().is_some();
+        let has_met_snapshot = self.snapshots_met(request, member).next().is_some();
         let lead_us =
             if has_met_snapshot { SNAPSHOT_ELECTIONS * self.timing.election_us } else { 0 };
         let since_us = began_us.saturating_sub(lead_us);
@@ -223,21 +233,41 @@ impl TimeChecker {
     /// Returns whether such a write has in fact met a snapshot at its member.
     fn is_hidden_by_snapshot(&self, request: &Request) -> bool {
         let paths = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
-        self.snapshots_met(request).next().is_some() && self.may_be_lost(request, &paths)
+        self.snapshots_met(request, request.member).next().is_some()
+            && self.may_be_lost(request, &paths)
     }
 
-    fn snapshots_met(&self, request: &Request) -> impl Iterator<Item = &Range<u64>> {
-        let transfers = self.snapshots.get(&(request.group, request.member)).into_iter().flatten();
+    fn snapshots_met(&self, request: &Request, member: usize) -> impl Iterator<Item = &Range<u64>> {
+        let transfers = self.snapshots.get(&(request.group, member)).into_iter().flatten();
         transfers.filter(|it| it.start <= request.ended_us && request.began_us <= it.end)
     }
 
-    /// Returns when the leader has heard that a snapshot for the request's member is installed, or should have.
+    /// Returns when the snapshots that the request must wait for are installed. A voter acknowledges no
+    /// entry before that, so its snapshot counts too if a leader has no equally fast quorum without it.
     fn installed_at_us(&self, request: &Request) -> u64 {
+        let Request { group, member, began_us, ended_us, .. } = *request;
+        let is_recipient = |voter: &usize| self.snapshots_met(request, *voter).next().is_some();
+
+        let all = self.paths(Standard::MembersUsed, began_us, ended_us);
+        let mut others = self.paths(Standard::MembersUsed, began_us, ended_us);
+        others.present.retain(|voter| !is_recipient(voter));
+
+        let tenures = self.tenures.get(&group).into_iter().flatten();
+        let mut met = tenures.filter(|it| it.from_us <= ended_us && began_us < it.until_us);
+        let is_quorum_delayed =
+            met.any(|it| others.round_us(it.member, true) > all.round_us(it.member, true));
+
+        let awaited = (0..self.timing.members).filter(|it| *it == member || is_quorum_delayed);
+        awaited.map(|recipient| self.reported_at_us(request, recipient)).max().unwrap_or(0)
+    }
+
+    /// Returns when the leader has heard that a snapshot for `member` is installed, or should have.
+    fn reported_at_us(&self, request: &Request, member: usize) -> u64 {
         let limit_us = SNAPSHOT_ELECTIONS * self.timing.election_us;
-        let ends_us = self.snapshots_met(request).map(|it| it.end.min(it.start + limit_us));
+        let ends_us = self.snapshots_met(request, member).map(|it| it.end.min(it.start + limit_us));
 
         let paths = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
-        let hops_us = (0..self.timing.members).map(|leader| paths.hop_us(request.member, leader));
+        let hops_us = (0..self.timing.members).map(|leader| paths.hop_us(member, leader));
         let reply_us = hops_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
         ends_us.max().map_or(0, |end_us| end_us + reply_us)
     }

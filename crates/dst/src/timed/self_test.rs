@@ -59,6 +59,26 @@ fn check_requests() {
         checker.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 
+    // An overloaded store delays a renewal only until its restarted member has caught up.
+    control("slow-request", |corrupt| {
+        let mut checker = checker(Some((1, Fault::SlowStore, 3 * SECOND)));
+        checker.on_readiness(SECOND, GROUP, 1, false);
+        checker.on_readiness(if corrupt { NOW_US } else { NOW_US + SECOND }, GROUP, 1, true);
+        checker.check_request(&request(Demand::Renewal, SECOND, RequestEnd::Served))
+    });
+
+    // A write waits for another member's snapshot only if the quorum needs that member.
+    control("slow-request", |corrupt| {
+        let mut checker = checker(None);
+        if !corrupt {
+            checker.on_absence(SECOND, 1, Absence::Closed);
+        }
+        checker.on_snapshot_offered(NOW_US, GROUP, 2);
+        checker.on_snapshot_installed(NOW_US + SECOND, GROUP, 2);
+        let write = request(Demand::Write, SECOND, RequestEnd::Served);
+        checker.check_request(&Request { member: 0, ..write })
+    });
+
     // Without a quorum that syncs, a leader serves reads only if it has committed an entry before.
     control("unmasked-fault", |corrupt| {
         let mut checker = checker(None);
