@@ -177,6 +177,12 @@ impl Host {
         self.slots.get(&group).map(|slot| &slot.replica)
     }
 
+    /// Returns whether this node has a replica of the group that passes a test. An evicted one stays
+    /// evicted.
+    pub fn peek(&self, group: GroupId, holds: impl FnOnce(&Replica) -> bool) -> bool {
+        self.slots.peek(group, |slot| holds(&slot.replica)) == Some(true)
+    }
+
     /// Returns the number of Raft messages that `drain` has returned for sending.
     #[cfg(any(test, feature = "inside"))]
     pub fn messages_out(&self) -> u64 {

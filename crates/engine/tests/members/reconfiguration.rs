@@ -330,3 +330,39 @@ fn a_learner_is_promoted_automatically_only_once_it_has_every_group() {
     cluster.restart(id);
     cluster.run_until("the promotion", 60_000, |it| !is_learner(it));
 }
+
+/// Runs for two seconds, in which the member applies only the root group's entries.
+fn run_applying_only_root(cluster: &mut Cluster, id: NodeId) {
+    for _ in 0..200 {
+        let held = cluster.hold_applies(id);
+        let others = Vec::from_iter(held.extract_if(.., |job| job.group != ROOT));
+        cluster.release_applies(id);
+        *cluster.hold_applies(id) = others;
+        cluster.run(10);
+    }
+}
+
+#[test]
+fn a_removal_waits_for_a_group_that_has_yet_to_apply_the_members_addition() {
+    let (mut cluster, first) = Cluster::led(1, 2, |config| config.core.healthy_ms = 100);
+    let members =
+        |it: &Cluster| Vec::from_iter(it.member(first).core.root().members.keys().copied());
+
+    let change = MembershipChange::Add { peer_urls: url(9), learner: false, unix_seconds: 1 };
+    let Ok(AnswerOf::Members { member: Some(new), .. }) = cluster.reconfigure(first, change) else {
+        panic!("no member was added")
+    };
+    cluster.join(new.id);
+    run_applying_only_root(&mut cluster, first);
+    let pending = status(&cluster, first);
+    assert!(pending.conf.voters == [first] && pending.applied < pending.commit);
+
+    let change = MembershipChange::Remove { id: new.id };
+    cluster.ask(first, |token| Action::Membership { token, change });
+    run_applying_only_root(&mut cluster, first);
+
+    cluster.release_applies(first);
+    cluster.run_until("the removal", 10_000, |it| members(it) == [first]);
+    cluster.run(2_000);
+    cluster.write(first, GROUP, "k", "v").unwrap();
+}

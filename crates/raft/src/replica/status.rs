@@ -1,7 +1,7 @@
 //! Read-only access to a replica's state, for the host.
 
 use super::{Replica, State};
-use crate::types::{HardState, LogIndex, NodeId, Term};
+use crate::types::{ConfState, HardState, LogIndex, NodeId, Term};
 use crate::{Role, Status};
 
 impl Replica {
@@ -64,6 +64,12 @@ impl Replica {
     /// proposals.
     pub fn is_transferring_leadership(&self) -> bool {
         matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
+    }
+    /// Returns the configuration, unless the log may hold a change to it that is not applied yet.
+    #[doc(hidden)]
+    pub fn settled_conf(&self) -> Option<&ConfState> {
+        let is_changing = self.common.log.has_conf_change(self.applied(), self.last());
+        (!is_changing).then_some(&self.common.conf)
     }
     /// Returns the index of the last entry known to be committed.
     pub fn commit(&self) -> LogIndex {

@@ -17,8 +17,8 @@ use crate::extension::CoreHooks;
 use crate::types::placement::Placement;
 use crate::types::transfer::TransferReason;
 use crate::types::{ConfState, Error, GroupId, LogIndex, NodeId};
-use quorate_raft::Input;
 use quorate_raft::probes::probe;
+use quorate_raft::{Input, Replica};
 
 impl<M: StateMachine> Core<M> {
     /// Starts a replica that was recovered from the WAL and the store.
@@ -138,7 +138,9 @@ impl<M: StateMachine> Core<M> {
 
     fn finish_departure(&mut self) {
         let any_group = |holds: &dyn Fn(&ConfState) -> bool| {
-            self.groups_on_all_members().any(|group| self.peek(group, |state| holds(&state.conf)))
+            // A change that is not applied yet may be the one that adds the departing member.
+            let may_hold = |replica: &Replica| replica.settled_conf().is_none_or(holds);
+            self.groups_on_all_members().any(|group| self.facts.host.peek(group, may_hold))
         };
 
         match membership::departure(&self.facts, self.state(GroupId::ROOT), any_group) {

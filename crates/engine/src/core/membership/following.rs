@@ -17,7 +17,8 @@ pub enum Departure {
 }
 
 /// Returns the root leader's next step in the pending removal, if there is one to take. `any_group`
-/// returns whether the configuration of any non-root group that is on all members passes a test.
+/// returns whether the configuration of any non-root group that is on all members passes a test, or
+/// is about to change.
 pub fn departure(
     facts: &Facts,
     root: &GroupState,
