@@ -62,7 +62,8 @@ pub struct EventLogger {
     campaigns: LogThrottle,
     term_jumps: LogThrottle,
     slow_syncs: LogThrottle,
-    disk_stalls: LogThrottle,
+    store_stalls: LogThrottle,
+    wal_stalls: LogThrottle,
     late_heartbeats: LogThrottle,
     slow_applies: LogThrottle,
     slow_reads: LogThrottle,
@@ -93,7 +94,8 @@ impl EventLogger {
             campaigns: LogThrottle::new(),
             term_jumps: LogThrottle::new(),
             slow_syncs: LogThrottle::new(),
-            disk_stalls: LogThrottle::new(),
+            store_stalls: LogThrottle::new(),
+            wal_stalls: LogThrottle::new(),
             late_heartbeats: LogThrottle::new(),
             slow_applies: LogThrottle::new(),
             slow_reads: LogThrottle::new(),
@@ -382,7 +384,11 @@ impl EventLogger {
 
     /// Logs a disk operation while it runs, because it may never end.
     pub(crate) fn disk_stalled(&self, file: DiskFile) {
-        if let Some(LogPermit { left_out }) = self.disk_stalls.record(self.clock.now()) {
+        let throttle = match file {
+            DiskFile::Store => &self.store_stalls,
+            DiskFile::Wal => &self.wal_stalls,
+        };
+        if let Some(LogPermit { left_out }) = throttle.record(self.clock.now()) {
             tracing::warn!(
                 "local-member-id" = %self.node,
                 file = file.label(),
