@@ -461,15 +461,17 @@ impl NodeHandle {
     /// created it; if this member has not applied that index yet, it catches up first.
     pub async fn token_user(&self, token: &str) -> Result<String, ApiError> {
         let token = super::tokens::without_mark(token);
-        let mut split = token.split('.');
-        let (Some(_), Some(index), None) = (split.next(), split.next(), split.next()) else {
-            return Err(ApiError::InvalidAuthToken);
-        };
-        let index: u64 = index.parse().map_err(|_| ApiError::InvalidAuthToken)?;
+        let index = super::tokens::log_index(&token).ok_or(ApiError::InvalidAuthToken)?;
         if self.slot.applied().0 < index {
             self.read_barrier().await?;
         }
         self.known_token(&token).ok_or(ApiError::InvalidAuthToken)
+    }
+
+    /// Returns whether `token_user` would have to catch up first.
+    pub(crate) fn is_token_ahead(&self, token: &str) -> bool {
+        let index = super::tokens::log_index(&super::tokens::without_mark(token));
+        index.is_some_and(|index| self.slot.applied().0 < index)
     }
 
     /// Runs CPU-heavy `work` on a dedicated thread, so that it does not block the client threads.

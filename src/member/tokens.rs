@@ -21,6 +21,12 @@ pub(crate) fn without_mark(token: &str) -> Cow<'_, str> {
     }
 }
 
+/// Returns the index of the log entry that has granted a simple token.
+pub(super) fn log_index(token: &str) -> Option<u64> {
+    let (_, index) = token.split_once('.')?;
+    index.parse().ok()
+}
+
 #[derive(Debug)]
 struct Held {
     user: String,

@@ -41,6 +41,12 @@ impl Credentials {
         }
     }
 
+    /// Returns whether the member must catch up before it can tell who the caller is.
+    pub(super) fn are_ahead_of(&self, node: &NodeHandle) -> bool {
+        let is_ahead = self.token.as_ref().is_some_and(|token| node.is_token_ahead(token));
+        is_ahead && node.auth_enabled() && !node.has_migration()
+    }
+
     /// Returns the user, or `None` if auth is disabled or the request has no credentials. Fails if
     /// the token is invalid.
     pub async fn caller(

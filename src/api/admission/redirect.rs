@@ -8,6 +8,7 @@
 //! for a request timeout, and ends as it would have without the refusals.
 
 use super::attempts::History;
+use super::authentication::Credentials;
 use super::in_flight_limits::InFlight;
 use super::require_leader::{is_go_client, needs_leader};
 use crate::api::errors;
@@ -41,14 +42,13 @@ const TELLING_REFUSALS: u32 = 16;
 /// Deadlines are compared only this exactly, because each attempt takes its own time to arrive.
 const DEADLINE_PRECISION_NS: u64 = 100_000_000;
 
-/// Returns whether the call needs a quorum, and its client would repeat it at another endpoint.
+/// Returns whether the call may need a quorum, and its client would repeat it at another endpoint.
 pub(crate) fn can_redirect(rpc: &Rpc, headers: &HeaderMap) -> bool {
-    let needs_quorum = match rpc.method() {
-        "Authenticate" => true,
-        "LeaseLeases" => false,
-        _ => rpc.uses_keys(),
-    };
-    needs_quorum && is_go_client(headers)
+    // The other maintenance calls are about the member that gets them.
+    let is_for_any_member = rpc.uses_keys()
+        || matches!(rpc.service(), "etcdserverpb.Auth" | "etcdserverpb.Cluster")
+        || matches!(rpc.method(), "Alarm" | "Downgrade");
+    is_for_any_member && is_go_client(headers)
 }
 
 /// Where this member would take a call.
@@ -121,7 +121,9 @@ impl Route {
             Kind::BidiStream => (request, Bytes::new()),
             _ => peek(request).await?,
         };
-        if is_serializable(rpc, &beginning) || self.lasting_outage().await.is_none() {
+        let credentials = Credentials::of(request.headers(), request.extensions());
+        let is_local = is_serializable(rpc, &beginning) && !credentials.are_ahead_of(node);
+        if is_local || self.lasting_outage().await.is_none() {
             return Ok(request);
         }
 
@@ -218,6 +220,8 @@ fn is_serializable(rpc: &Rpc, beginning: &Bytes) -> bool {
         }
         "Txn" => pb::TxnRequest::decode(message)
             .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).all(is_stale_read)),
+        "LeaseLeases" => true,
+        "MemberList" => pb::MemberListRequest::decode(message).is_ok_and(|it| !it.linearizable),
         _ => false,
     }
 }

@@ -1,5 +1,6 @@
 //! Tests that a member without a quorum sends etcd's Go client elsewhere, and still gives a clear error.
 
+use crate::diagnostics::verdict::enable_auth;
 use crate::harness::{Cluster, channel, http_get, quorate, runtime};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_test_support::process::Signal;
@@ -37,6 +38,28 @@ async fn put_patiently(address: &str, value: &'static str) -> (Result<(), Status
     panic!("the client has run out of attempts");
 }
 
+/// Checks that a member without a quorum refuses the administrative calls that need one, and only those.
+async fn check_administrative_calls(address: &str) {
+    let mut auth = pb::auth_client::AuthClient::new(channel(address));
+    let mut members = pb::cluster_client::ClusterClient::new(channel(address));
+    let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel(address));
+    let list = |linearizable| from_go(pb::MemberListRequest { linearizable });
+
+    let outcomes = [
+        auth.role_add(from_go(pb::AuthRoleAddRequest { name: "reader".into() })).await.map(drop),
+        auth.user_list(from_go(pb::AuthUserListRequest {})).await.map(drop),
+        maintenance.alarm(from_go(pb::AlarmRequest::default())).await.map(drop),
+        members.member_remove(from_go(pb::MemberRemoveRequest { id: 1 })).await.map(drop),
+        members.member_list(list(true)).await.map(drop),
+    ];
+    for outcome in outcomes {
+        assert_eq!(outcome.expect_err("no quorum").message(), NOT_PROCESSED);
+    }
+
+    members.member_list(list(false)).await.expect("a serializable list needs no quorum");
+    maintenance.status(from_go(pb::StatusRequest {})).await.expect("a status needs no quorum");
+}
+
 #[test]
 fn a_go_client_leaves_a_member_that_is_cut_off() {
     let cluster = Cluster::start("sem-redirects", 3, &[]);
@@ -69,6 +92,7 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
         let refused = auth.authenticate(from_go(pb::AuthenticateRequest::default())).await;
         assert_eq!(refused.expect_err("no quorum").message(), NOT_PROCESSED);
         kv.range(from_go(range(true))).await.expect("a serializable read needs no quorum");
+        check_administrative_calls(&address).await;
 
         let (outcome, attempts) = put_patiently(&address, "timed out").await;
         assert_eq!(outcome.expect_err("no quorum").message(), "etcdserver: request timed out");
@@ -81,6 +105,37 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
         let history = pb::RangeRequest { revision: 3, ..range(false) };
         let second = kv.range(history).await.expect("a read").into_inner();
         assert_eq!(second.kvs[0].value, "after", "a refused write was applied");
+    });
+}
+
+#[test]
+fn a_serializable_read_is_sent_elsewhere_only_if_its_token_is_too_new() {
+    let cluster = Cluster::start("sem-redirect-token", 3, &[]);
+    let address = cluster.members[0].client();
+    enable_auth(&cluster.members[0]);
+
+    runtime().block_on(async {
+        let mut auth = pb::auth_client::AuthClient::new(channel(&address));
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        let known = auth.authenticate(login).await.expect("a login").into_inner().token;
+
+        cluster.members[1..].iter().for_each(|it| it.signal(Signal::STOP));
+        let read = async |request, token: &str| {
+            let mut request = from_go(request);
+            request.metadata_mut().insert("token", token.parse().expect("ASCII"));
+            pb::kv_client::KvClient::new(channel(&address)).range(request).await
+        };
+        let is_refused = async |request, token: &str| {
+            let outcome = read(request, token).await;
+            outcome.is_err_and(|it| {
+                it.code() == Code::Unavailable && !it.message().contains("timed out")
+            })
+        };
+        wait::until_async("the outage", async || is_refused(range(false), &known).await).await;
+
+        read(range(true), &known).await.expect("the member knows this token");
+        assert!(is_refused(range(true), "fromAnotherMember.1000000").await);
+        cluster.members[1..].iter().for_each(|it| it.signal(Signal::CONT));
     });
 }
 
