@@ -59,7 +59,8 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let work = root.join("target/mutants/list");
     let programs =
         if args.built { tree::last_build(&work)? } else { tree::build(root, &work, &mutants)? };
-    let simulator = programs.iter().find(|it| it.is_simulator).ok_or("cargo built no simulator")?;
+    // The seeds take most of the time, which repays a second, optimised build.
+    let simulator = &tree::last_simulator(&work)?;
     let tests = checks::measure(&programs, 0, &work)?;
     let mut found = load(root)?;
     let control = run_seeds(simulator, None, 1, args.limit + 1)?;
@@ -147,7 +148,8 @@ fn run_seeds(
 ) -> Result<MutantResult, String> {
     let began = Instant::now();
     let mut command = process::command(simulator, name.unwrap_or_default(), None);
-    command.env("QUORATE_SEEDS", format!("{from}..{to}"));
+    // As a child, the simulator skips its self-tests and runs each seed only once.
+    command.env("QUORATE_CHILD", "1").env("QUORATE_SEEDS", format!("{from}..{to}"));
     let run = process::simulate(command)?;
     let seeds = (from - 1 + run.seeds.len() as u64).min(to - 1);
     Ok(match run.violation {

@@ -48,8 +48,16 @@ pub fn build(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Vec<Program
 
 /// Like `build`, but builds only the simulator, with the profile `search`.
 pub fn build_simulator(root: &Path, work: &Path, mutants: &[Mutant]) -> Result<Program, String> {
-    let programs =
-        compile(root, work, mutants, FAST_SIMULATOR)?.map_err(|errors| describe(&errors))?;
+    simulator(compile(root, work, mutants, FAST_SIMULATOR)?)
+}
+
+/// Like `build_simulator`, but without updating the copy in `work`.
+pub fn last_simulator(work: &Path) -> Result<Program, String> {
+    simulator(cargo(work, &Places::new(), FAST_SIMULATOR)?)
+}
+
+fn simulator(compiled: Compiled) -> Result<Program, String> {
+    let programs = compiled.map_err(|errors| describe(&errors))?;
     programs.into_iter().next().ok_or_else(|| "cargo built no simulator".to_owned())
 }
 
