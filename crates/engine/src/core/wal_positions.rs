@@ -209,6 +209,26 @@ impl WalPositions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::testing::{GROUP, facts};
+    use quorate_raft::types::HardState;
+
+    #[test]
+    fn a_process_reports_nothing_until_it_has_written_something_for_a_peer() {
+        let facts = facts();
+        let mut positions = WalPositions::default();
+        let mut out = Decisions::default();
+        let vote = [Record::HardState { group: GROUP, hard: HardState::default() }];
+
+        // An idle clone may write, but no peer relies on that.
+        positions.on_batch(&facts, &vote, &mut out);
+        positions.admit_message();
+        positions.measure(&facts, &mut out);
+        assert!(out.is_empty());
+
+        positions.on_batch(&facts, &vote, &mut out);
+        positions.measure(&facts, &mut out);
+        assert!(!out.is_empty());
+    }
 
     #[test]
     fn a_removed_member_still_knows_its_own_count() {
