@@ -94,7 +94,13 @@ fn quorum(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             true => "Damaged data or a full disk can prevent an election, so resolve that first",
             false => "If no leader is elected within a few seconds, read their log output",
         };
-        format!("a majority of the voting members are running. {next}")
+        // A frozen process keeps its connections open, so only a response proves that it runs.
+        let responding = cluster.voters().filter(|id| cluster.find(*id).is_some()).count();
+        let state = match responding * 2 > voters {
+            true => "running",
+            false => "connected, but those that do not respond may be frozen",
+        };
+        format!("a majority of the voting members are {state}. {next}")
     };
     found.add("no-leader", "no member that responds has a leader", remedy);
 }
@@ -135,10 +141,12 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         }
     };
     let mut unasked = cluster.members.clone();
+    let mut unmatched_endpoints = 0;
     for report in &cluster.failed {
         let owner =
             cluster.members.values().find(|member| member.client_ur_ls.contains(&report.endpoint));
         let owner = owner.and_then(|member| unasked.remove(&member.id)).map(|member| member.id);
+        unmatched_endpoints += usize::from(owner.is_none());
         let (Err(why), None) = (&report.status, denial(report)) else { continue };
         let endpoint = printable(&report.endpoint);
         let problem = match owner {
@@ -173,9 +181,12 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             .push("No endpoint returned a member list, so there may be more members.".into());
     }
     if !unasked.is_empty() {
+        let advice = match unmatched_endpoints >= unasked.len() {
+            true => "They may be those of the unreachable endpoints",
+            false => "Pass every member to `quorate ctl diagnose --endpoints`",
+        };
         found.notes.push(format!(
-            "No response from {}, whose client URLs are unknown. Pass every member to `quorate ctl \
-             diagnose --endpoints`.",
+            "No response from {}, whose client URLs are unknown. {advice}.",
             cluster.names(unasked.into_keys())
         ));
     }

@@ -361,6 +361,29 @@ fn one_side_of_a_partition_does_not_prove_a_lost_majority() {
 }
 
 #[test]
+fn an_open_connection_does_not_prove_that_a_member_runs() {
+    let mut states = healthy([1, 2, 3]);
+    states[0].leader = 0;
+    (states[1].is_down, states[2].is_down) = (true, true);
+
+    let (kinds, text) = diagnose(&states, false);
+    assert_eq!(kinds, "no-leader unreachable");
+    assert!(text.contains("may be frozen") && !text.contains("are running"), "{text}");
+}
+
+#[test]
+fn more_endpoints_are_requested_only_if_some_are_missing() {
+    let mut states = healthy([1, 2, 3]);
+    alone(&mut states);
+
+    for (given, is_requested) in [(1, true), (2, true), (3, false)] {
+        let (_, text) = diagnose(&states[..given], true);
+        assert!(text.contains("client URLs are unknown"), "{text}");
+        assert_eq!(text.contains("Pass every member"), is_requested, "{text}");
+    }
+}
+
+#[test]
 fn salvage_is_advised_only_without_any_peer() {
     let mut states = healthy([1, 2, 3]);
     second_cluster(&mut states);
