@@ -25,13 +25,12 @@ use super::unread_bodies::UnreadBodies;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
-use crate::api::hyper_runtime::{HyperTimer, Spawner, sleep};
-use crate::api::relay_channels;
+use crate::api::hyper_runtime::{Spawner, sleep};
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
+use http_settings::{Waits, builder, tunnel_builder};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use quorate_engine::io::descriptors::CLIENTS;
 use quorate_engine::io::sockets;
@@ -42,7 +41,6 @@ use quorate_engine::io::{Clock, biased_select, until};
 use quorate_engine::tls::stream::{Peekable, Stream};
 use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use quorate_engine::transport::Tunnel;
-use quorate_engine::types::limits::request_timeout_ms;
 use quorate_engine::types::url::Url;
 use std::future::Future;
 use std::io;
@@ -168,10 +166,6 @@ const HANDOVER_MAX: usize = 256;
 /// Timeout for a connection's first byte, and for the whole TLS handshake. It is long because some
 /// clients connect well before their first request. grpc-go's servers use the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an HTTP/1.1 connection may wait for its next request. This is longer than the idle
-/// timeout of clients' connection pools, so the client closes an idle connection first. Otherwise
-/// the server could close it just as the client sends a request.
-const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 /// How long the connections stay open after `Server::stop`. The member has answered or failed every
 /// request by then, so this only has to suffice for writing the last errors.
 const CUT_DELAY: Duration = Duration::from_millis(500);
@@ -179,21 +173,6 @@ const CUT_DELAY: Duration = Duration::from_millis(500);
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// HTTP/2 flow-control window of a connection. This value also sets a second limit in h2: if small
-/// frames that the server has not read yet take up more than half of this size, h2 closes the
-/// connection.
-const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Response bytes that h2 buffers for one stream before it stops polling the body. This is the
-/// memory cost of a response that the client does not read.
-const STREAM_SEND_BYTES: usize = 256 << 10;
-/// Maximum number of cancelled streams that may be pending on a connection before h2 treats the
-/// client as an attacker. After a pause of the member or the network, all requests that have timed
-/// out arrive at once. They cost no more than as many requests that are not cancelled.
-const PENDING_RESETS_MAX: usize = 64 << 10;
-/// Maximum size of a request's headers. Auth tokens are the largest part.
-const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Default idle time before the server pings a client, as in etcd. A client that does not reply is
 /// disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
@@ -606,77 +585,6 @@ impl<A: RequestHandler> ClientThread<A> {
     }
 }
 
-/// A connection's waits that must grow if the cluster is configured to be slow.
-struct Waits {
-    /// Three heartbeat intervals, at the usual ten to an election timeout.
-    round_trips: Duration,
-    /// After this, a client that has sent nothing no longer delays the closing of its connection.
-    silence: Duration,
-    /// Longer than a request takes to succeed or to time out.
-    response: Duration,
-}
-
-impl Waits {
-    fn of(election_timeout: Duration) -> Waits {
-        let request_ms = request_timeout_ms(election_timeout.as_millis() as u64);
-        Waits {
-            round_trips: election_timeout * 3 / 10,
-            silence: election_timeout,
-            response: Duration::from_millis(request_ms) * 3 / 2,
-        }
-    }
-}
-
-fn builder(
-    options: &ServerOptions,
-    queue: RunQueue,
-    clock: &Arc<dyn Clock>,
-) -> auto::Builder<RunQueue> {
-    let timer = HyperTimer::new(clock.clone());
-    let mut builder = auto::Builder::new(queue);
-    builder.http1().timer(timer.clone()).header_read_timeout(HTTP1_IDLE_MAX).half_close(true);
-    // Otherwise hyper copies each chunk into a buffer that never shrinks.
-    builder.http1().writev(true);
-    builder
-        .http2()
-        .timer(timer)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .max_send_buf_size(STREAM_SEND_BYTES)
-        .max_concurrent_streams(options.streams_max)
-        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        // `ReadThrottle` replaces this limit.
-        .max_local_error_reset_streams(None)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .keep_alive_interval(options.keepalive_interval)
-        .keep_alive_timeout(options.keepalive_timeout)
-        // gRPC does not use the `Date` header.
-        .auto_date_header(false);
-    builder
-}
-
-/// Returns the HTTP/2 settings for a tunnel, a connection over which another member forwards many
-/// clients' requests. The per-connection limits are raised, so that one client cannot exhaust them
-/// for the others.
-fn tunnel_builder(
-    waits: &Waits,
-    queue: RunQueue,
-    clock: &Arc<dyn Clock>,
-) -> auto::Builder<RunQueue> {
-    let options = ServerOptions {
-        keepalive_interval: Some(2 * waits.response),
-        keepalive_timeout: 2 * waits.response,
-        ..ServerOptions::default()
-    };
-    let mut builder = builder(&options, queue, clock);
-    builder
-        .http2()
-        .initial_connection_window_size(relay_channels::CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(relay_channels::STREAM_WINDOW_BYTES)
-        .max_header_list_size(8 * HEADER_BYTES_MAX);
-    builder
-}
-
 async fn accept_all(acceptor: Acceptor, port_config: Arc<PortConfig>, workers: Vec<Worker>) {
     loop {
         match acceptor.accept().await {
@@ -783,6 +691,7 @@ where
     }
 }
 
+mod http_settings;
 #[cfg(feature = "inside")]
 mod on_io;
 #[cfg(test)]
