@@ -16,7 +16,7 @@ spec:
   containers:
     - name: etcd
       # kubeadm reads the tag as etcd's version.
-      image: REGISTRY/etcd:3.6.14-quorate.0.5.0
+      image: REGISTRY/etcd:3.6.14-quorate.0.6.0
       imagePullPolicy: IfNotPresent
       # Certificates and data belong to root here.
       securityContext: { runAsUser: 0, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] }, readOnlyRootFilesystem: true }

@@ -24,8 +24,10 @@ impl ClusterVersion {
     pub const V4: ClusterVersion = ClusterVersion(4);
     /// The cluster version of Quorate 0.5. It adds version 8 of the store file format.
     pub const V5: ClusterVersion = ClusterVersion(5);
+    /// The cluster version of Quorate 0.6. It adds version 9 of the store file format.
+    pub const V6: ClusterVersion = ClusterVersion(6);
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V5;
+    pub const LATEST: ClusterVersion = ClusterVersion::V6;
 
     /// Returns the version at which a new cluster starts: `LATEST`, or `V1` if `is_held` is true.
     /// `is_held` means that the operator has asked to keep the cluster version from being raised.
@@ -42,6 +44,7 @@ impl ClusterVersion {
             ClusterVersion::V3 => 6,
             ClusterVersion::V4 => 7,
             ClusterVersion::V5 => 8,
+            ClusterVersion::V6 => 9,
             _ => panic!("cluster version {self} has no store format"),
         }
     }

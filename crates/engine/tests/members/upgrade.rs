@@ -9,7 +9,7 @@ use quorate_storage::btree::format_of;
 
 const V1: ClusterVersion = ClusterVersion::V1;
 const V2: ClusterVersion = ClusterVersion::V2;
-const V5: ClusterVersion = ClusterVersion::V5;
+const LATEST: ClusterVersion = ClusterVersion::LATEST;
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
 fn versions(cluster: &Cluster) -> Vec<ClusterVersion> {
@@ -30,14 +30,14 @@ fn finalize(cluster: &mut Cluster, id: NodeId) -> Result<Answer, Error> {
 #[test]
 fn a_new_cluster_gets_the_newest_version_by_itself() {
     let mut cluster = Cluster::settled(3, 1, |_| {});
-    cluster.run_until("version 5", 500, |cluster| versions(cluster) == [V5; 3]);
-    assert_eq!(formats(&cluster), [8; 6]);
+    cluster.run_until("the latest version", 500, |cluster| versions(cluster) == [LATEST; 3]);
+    assert_eq!(formats(&cluster), [LATEST.store_format(); 6]);
 }
 
 #[test]
 fn a_newer_leader_completes_the_finalization_that_an_older_member_began() {
     let mut cluster = Cluster::upgraded(|_, _| {});
-    cluster.ids().into_iter().for_each(|id| cluster.restart_with(id, V5));
+    cluster.ids().into_iter().for_each(|id| cluster.restart_with(id, LATEST));
     let leader = cluster.leader(ROOT).unwrap();
     let older = cluster.others(leader)[0];
     cluster.restart_with(older, V2);
@@ -46,12 +46,12 @@ fn a_newer_leader_completes_the_finalization_that_an_older_member_began() {
     cluster.run(3_000);
     assert_eq!((versions(&cluster), formats(&cluster)), (vec![V2; 3], vec![5; 6]));
 
-    cluster.restart_with(older, V5);
+    cluster.restart_with(older, LATEST);
     cluster.run(3_000);
     assert_eq!(formats(&cluster), [5; 6], "a rollback is still possible");
     finalize(&mut cluster, older).unwrap();
     cluster.run(1_000);
-    assert_eq!((versions(&cluster), formats(&cluster)), (vec![V5; 3], vec![8; 6]));
+    assert_eq!((versions(&cluster), formats(&cluster)), (vec![LATEST; 3], vec![LATEST.store_format(); 6]));
 }
 
 #[test]

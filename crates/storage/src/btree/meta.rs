@@ -29,7 +29,8 @@ const MAGIC: &[u8; 8] = b"quorate\x01";
 /// - Format 6 allows the log commands and records of cluster version 3.
 /// - Format 7 allows those of cluster version 4, and inline trees.
 /// - Format 8 allows those of cluster version 5.
-pub const FORMAT: u32 = 8;
+/// - Format 9 allows those of cluster version 6.
+pub const FORMAT: u32 = 9;
 /// The file format version that a store writes until `Store::raise_format` is called.
 pub(super) const BASE_FORMAT: u32 = 4;
 
