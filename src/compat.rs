@@ -20,7 +20,7 @@ pub mod paths {
         #[deprecated]
         pub mod caller {
             pub use crate::api::admission::authentication::{
-                AuthenticatedUser as Asker, CertificateName, Credentials, admit, caller_of,
+                CertificateName, Credentials, admit, caller_of,
             };
         }
         #[deprecated]

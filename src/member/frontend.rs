@@ -3,6 +3,7 @@
 
 use super::handle::RequestLimits;
 use super::keyspace_limits::KeyspaceLimiter;
+use super::logins::AuthChanges;
 use super::long_reads::LongReadQueue;
 use super::tokens::Tokens;
 use super::{
@@ -141,6 +142,7 @@ impl Frontend for KvFrontend {
             limiter: (group != GroupId::ROOT)
                 .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
+            auth_changes: AuthChanges::new(view.auth()),
             is_catching_up: AtomicBool::new(false),
         }
     }
@@ -175,6 +177,7 @@ impl Frontend for KvFrontend {
 
     fn on_view(slot: &KeyspaceSlot, view: &KeyspaceView) {
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
+        slot.auth_changes.publish(view.auth());
         if let Some(limiter) = &slot.limiter {
             limiter.growth.set_size(view);
         }

@@ -8,6 +8,7 @@
 //! HTTP or client encodings.
 
 use super::keyspace_limits::KeyspaceLimiter;
+use super::logins::Login;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
@@ -457,9 +458,9 @@ impl NodeHandle {
         self.view().auth().clone()
     }
 
-    /// Returns the user that a simple auth token belongs to. The token contains the log index that
+    /// Returns the login that a simple auth token stands for. The token contains the log index that
     /// created it; if this member has not applied that index yet, it catches up first.
-    pub async fn token_user(&self, token: &str) -> Result<String, ApiError> {
+    pub(crate) async fn token_login(&self, token: &str) -> Result<Login, ApiError> {
         let token = super::tokens::without_mark(token);
         let index = super::tokens::log_index(&token).ok_or(ApiError::InvalidAuthToken)?;
         if self.slot.applied().0 < index {
@@ -468,7 +469,7 @@ impl NodeHandle {
         self.known_token(&token).ok_or(ApiError::InvalidAuthToken)
     }
 
-    /// Returns whether `token_user` would have to catch up first.
+    /// Returns whether `token_login` would have to catch up first.
     pub(crate) fn is_token_ahead(&self, token: &str) -> bool {
         let index = super::tokens::log_index(&super::tokens::without_mark(token));
         index.is_some_and(|index| self.slot.applied().0 < index)

@@ -16,6 +16,7 @@ pub mod handle;
 pub mod initial_state;
 pub mod keyspace_limits;
 mod leases;
+pub mod logins;
 pub(crate) mod long_commands;
 pub mod long_reads;
 mod metrics;
@@ -122,6 +123,7 @@ pub struct KeyspaceSlot {
     pub limiter: Option<KeyspaceLimiter>,
     /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
+    auth_changes: logins::AuthChanges,
     /// Whether a catch-up job for this keyspace's lagging watchers is queued on the long-read
     /// worker.
     pub is_catching_up: AtomicBool,

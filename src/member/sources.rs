@@ -3,11 +3,13 @@
 
 use super::NodeHandle;
 use super::following::Migrations;
+use super::logins::{Login, Proof};
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::limits::request_timeout_ms;
 use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::AlarmRequest;
 use quorate_kv::types::migration::{MigrationCommand, Step};
 use quorate_kv::types::{ApiError, Command, GroupId};
@@ -176,9 +178,16 @@ impl NodeHandle {
         self.shared.frontend.watch_bytes_max.load(Ordering::Relaxed).min(128 << 20)
     }
 
-    /// Returns the user of a token that this member knows.
-    pub(crate) fn known_token(&self, token: &str) -> Option<String> {
-        lock(&self.slot.frontend.tokens).user(token, self.now().0 / 1_000_000)
+    /// Returns the login of a token that this member knows.
+    pub(crate) fn known_token(&self, token: &str) -> Option<Login> {
+        let (user, password) =
+            lock(&self.slot.frontend.tokens).login(token, self.now().0 / 1_000_000)?;
+        let auth = self.auth();
+        let caller = Caller { user, auth_revision: auth.revision() };
+        let login = Login { caller, proof: Proof::Password(password) };
+
+        // A new password is visible for a moment before the old one's tokens are removed.
+        login.check(&auth).is_ok().then_some(login)
     }
 
     /// Records a request of a client other than a keyspace that follows this one.

@@ -4,7 +4,7 @@
 //! expires them on its own clock, and a restart discards them. A client whose token is rejected
 //! authenticates again.
 
-use quorate_kv::types::auth::TokenChange;
+use quorate_kv::types::auth::{PasswordId, TokenChange};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,7 @@ pub(super) fn log_index(token: &str) -> Option<u64> {
 #[derive(Debug)]
 struct Held {
     user: String,
+    password: PasswordId,
     until_ms: u64,
 }
 
@@ -61,14 +62,14 @@ impl Tokens {
     pub fn changed(&mut self, change: TokenChange, now_ms: u64) {
         self.forget_old(now_ms);
         match change {
-            TokenChange::Granted { token, user } => {
+            TokenChange::Granted { token, user, password } => {
                 let until_ms = now_ms.saturating_add(self.ttl_ms);
                 // A source's token can be granted twice.
                 if let Some(held) = self.held.get(&token) {
                     self.ends.remove(&(held.until_ms, token.clone()));
                 }
                 self.ends.insert((until_ms, token.clone()));
-                self.held.insert(token, Held { user, until_ms });
+                self.held.insert(token, Held { user, password, until_ms });
             }
             TokenChange::UserGone { user } => {
                 let ends = &mut self.ends;
@@ -90,12 +91,17 @@ impl Tokens {
     /// Returns the token's user and extends the token's lifetime. Returns `None` if the token is
     /// unknown or expired.
     pub fn user(&mut self, token: &str, now_ms: u64) -> Option<String> {
+        self.login(token, now_ms).map(|(user, _)| user)
+    }
+
+    /// Like `user`, but also returns the password for which the token was granted.
+    pub(super) fn login(&mut self, token: &str, now_ms: u64) -> Option<(String, PasswordId)> {
         self.forget_old(now_ms);
         let held = self.held.get_mut(token)?;
         self.ends.remove(&(held.until_ms, token.to_owned()));
         held.until_ms = now_ms.saturating_add(self.ttl_ms);
         self.ends.insert((held.until_ms, token.to_owned()));
-        Some(held.user.clone())
+        Some((held.user.clone(), held.password))
     }
 
     /// Returns whether any token is still valid at `now_ms`.
@@ -116,7 +122,7 @@ mod tests {
     use super::*;
 
     fn granted(token: &str, user: &str) -> TokenChange {
-        TokenChange::Granted { token: token.into(), user: user.into() }
+        TokenChange::Granted { token: token.into(), user: user.into(), password: PasswordId(1) }
     }
 
     #[test]

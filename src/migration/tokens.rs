@@ -9,6 +9,7 @@ use super::forward::answer_of;
 use super::{is_upgraded, unless_superseded};
 use crate::member::NodeHandle;
 use crate::member::following::{SourceState, Turns};
+use crate::member::logins::{Login, Proof};
 use crate::member::tokens::{LOCAL_MARK, LOCAL_MARK_V4, without_mark};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use futures_util::future::try_join_all;
@@ -27,7 +28,7 @@ use quorate_etcd_api::proto::etcdserverpb::maintenance_client::MaintenanceClient
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
-use quorate_kv::types::auth::{Caller, PermissionKind, ROOT};
+use quorate_kv::types::auth::{PermissionKind, ROOT};
 use quorate_kv::types::migration::Step;
 use quorate_raft::probes::probe;
 use serde_json::Value;
@@ -69,15 +70,18 @@ fn until_users_change(view: &KeyspaceView, token: &str) -> String {
     format!("{token}\n{steps}\n{}", view.auth().revision())
 }
 
-pub(crate) fn known_caller(node: &NodeHandle, token: &str) -> Option<Caller> {
+pub(crate) fn known_login(node: &NodeHandle, token: &str) -> Option<Login> {
     let view = node.view();
-    let user =
-        node.known_token(token).or_else(|| node.known_token(&until_users_change(&view, token)))?;
-    let Some(claims) = claims(token) else {
-        return Some(Caller { user, auth_revision: view.auth().revision() });
+    let of_administrator = || {
+        let login = node.known_token(&until_users_change(&view, token))?;
+        Some(Login { proof: Proof::Users(view.auth().clone()), ..login })
     };
+    let mut login = node.known_token(token).or_else(of_administrator)?;
+
+    let Some(claims) = claims(token) else { return Some(login) };
+    login.caller.auth_revision = claims["revision"].as_f64()? as u64;
     let has_expired = claims["exp"].as_f64().is_some_and(|end| end * 1e3 <= node.wall_ms() as f64);
-    (!has_expired).then_some(Caller { user, auth_revision: claims["revision"].as_f64()? as u64 })
+    (!has_expired).then_some(login)
 }
 
 fn shares_tokens(node: &NodeHandle) -> bool {
@@ -144,12 +148,12 @@ pub(crate) async fn log_in(
     Ok(unrecorded.filter(|_| shares_tokens(node)))
 }
 
-/// Returns the caller for a token that the keyspace has not issued.
-pub(crate) async fn identify(node: &NodeHandle, token: &str) -> Result<Caller, ApiError> {
+/// Returns the login for a token that the keyspace has not issued.
+pub(crate) async fn identify(node: &NodeHandle, token: &str) -> Result<Login, ApiError> {
     node.read_barrier().await?;
     let is_plausible = token.len() <= TOKEN_BYTES_MAX && without_mark(token) == token;
     for _ in 0..ATTEMPTS {
-        if known_caller(node, token).is_some() || !is_plausible || !shares_tokens(node) {
+        if known_login(node, token).is_some() || !is_plausible || !shares_tokens(node) {
             break;
         }
         let adopt = |link| adopt(node.clone(), link, token.to_string());
@@ -160,12 +164,12 @@ pub(crate) async fn identify(node: &NodeHandle, token: &str) -> Result<Caller, A
             break;
         }
     }
-    known_caller(node, token).ok_or(ApiError::InvalidAuthToken)
+    known_login(node, token).ok_or(ApiError::InvalidAuthToken)
 }
 
 /// Asks the source for the token's user, and records the answer.
 async fn adopt(node: NodeHandle, link: Arc<Link>, token: String) -> Result<(), ApiError> {
-    if known_caller(&node, &token).is_some() {
+    if known_login(&node, &token).is_some() {
         return Ok(());
     }
 
@@ -216,7 +220,13 @@ async fn owner(
     let invalid = || Status::from(ApiError::InvalidAuthToken);
     let header = |text: &str| HeaderValue::from_str(text).map_err(|_| invalid());
 
+    // etcd lets an outdated JWT administer, even if its user has a new password.
     let claims = claims(token);
+    let revision = claims.as_ref().and_then(|claims| claims["revision"].as_f64());
+    if revision.is_some_and(|revision| (revision as u64) < users.revision()) {
+        return Err(invalid());
+    }
+
     if claims.is_none() && link.source.protocol == Protocol::Etcd {
         let index = token.split_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
         // etcd would wait for a later index.

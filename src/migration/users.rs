@@ -4,9 +4,10 @@ use super::forward::{Call, within, write};
 use super::refuse;
 use crate::member::NodeHandle;
 use crate::member::following::{Migrations, SourceState};
+use crate::member::logins::Login;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
-use quorate_kv::types::auth::{Caller, ROOT};
+use quorate_kv::types::auth::ROOT;
 use quorate_kv::types::migration::{Access, Migration, Step, WITHOUT_PASSWORDS};
 use std::time::Duration;
 use tonic::Status;
@@ -84,12 +85,13 @@ async fn check_access(
 /// `None` if the keyspace decides the change itself.
 pub(crate) async fn change<'a>(
     node: &NodeHandle,
-    caller: Option<&Caller>,
+    login: Option<&Login>,
     effect: Effect<'_>,
     call: Call<'a, i64>,
 ) -> Result<Option<i64>, Status> {
     let Some(migration) = node.view().source().cloned() else { return Ok(None) };
-    let check = |view: &KeyspaceView| view.auth().check_admin(caller);
+    let check =
+        |view: &KeyspaceView| view.auth().check_admin(Login::caller_in(login, view.auth())?);
     if migration.is_active() {
         check(&node.view())?;
         check_access(node, &migration, effect).await?;

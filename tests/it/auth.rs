@@ -59,7 +59,7 @@ pub async fn enable(channel: &Channel) {
 }
 
 /// Calls an RPC with an empty message.
-async fn call_empty(
+pub async fn call_empty(
     channel: &Channel,
     path: &'static str,
     kind: Kind,

@@ -57,6 +57,7 @@ mod readiness;
 mod recipes;
 mod recovery;
 mod request_metadata;
+mod rights;
 mod runbook;
 mod semantics;
 mod slow_readers;

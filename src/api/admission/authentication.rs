@@ -1,10 +1,12 @@
 //! Authentication: resolves a request's metadata to a user, and checks the access level that the
 //! RPC requires.
 
-use super::tokens::{AuthOptions, TokenKind};
+use super::tokens::{AuthOptions, Claims, TokenKind};
 use crate::api::rpc_table::Access;
 use crate::member::NodeHandle;
+use crate::member::logins::{Login, Proof};
 use crate::migration::tokens;
+use quorate_kv::auth::AuthState;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::auth::Caller;
 use tonic::Status;
@@ -16,11 +18,6 @@ use tonic::codegen::http;
 /// request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName(pub String);
-
-/// The authenticated user, stored in a request's extensions before the service is called. It is
-/// absent while auth is disabled.
-#[derive(Clone, Debug)]
-pub struct AuthenticatedUser(pub Caller);
 
 /// The token and the certificate name that a request carries.
 #[derive(Clone, Debug, Default)]
@@ -47,43 +44,71 @@ impl Credentials {
         is_ahead && node.auth_enabled() && !node.has_migration()
     }
 
-    /// Returns the user, or `None` if auth is disabled or the request has no credentials. Fails if
+    /// Returns the login, or `None` if auth is disabled or the request has no credentials. Fails if
     /// the token is invalid.
-    pub async fn caller(
+    pub async fn login(
         &self,
         node: &NodeHandle,
         options: &AuthOptions,
-    ) -> Result<Option<Caller>, ApiError> {
+    ) -> Result<Option<Login>, ApiError> {
         if !node.auth_enabled() {
             return Ok(None);
         }
-        let at_current_revision = |user: String| -> Result<Option<Caller>, ApiError> {
-            let auth_revision = node.auth().revision();
-            Ok(Some(Caller { user, auth_revision }))
-        };
         let Some(token) = &self.token else {
-            return self.certificate.clone().map_or(Ok(None), at_current_revision);
+            return Ok(self.certificate.clone().map(|user| {
+                let caller = Caller { user, auth_revision: node.auth().revision() };
+                Login { caller, proof: Proof::Certificate }
+            }));
         };
+
         // The index in a source's token says nothing about this member's log.
         let may_be_foreign = node.has_migration();
-        if may_be_foreign && let Some(caller) = tokens::known_caller(node, token) {
-            return Ok(Some(caller));
+        if may_be_foreign && let Some(login) = tokens::known_login(node, token) {
+            return Ok(Some(login));
         }
+
         let own = match &options.tokens {
-            TokenKind::Simple => node.token_user(token).await.and_then(at_current_revision),
+            TokenKind::Simple => node.token_login(token).await,
             TokenKind::Signed(jwt) if jwt.is_disabled() => return Err(ApiError::InvalidAuthToken),
-            TokenKind::Signed(jwt) => {
-                let caller = jwt.check(token, node.keyspace(), node.wall_ms());
-                caller.map(Some).ok_or(ApiError::InvalidAuthToken)
-            }
+            TokenKind::Signed(jwt) => match jwt.check(token, node.keyspace(), node.wall_ms()) {
+                Some(claims) => signed_login(node, claims).await,
+                None => Err(ApiError::InvalidAuthToken),
+            },
         };
         match own {
             Err(ApiError::InvalidAuthToken) if may_be_foreign => {
                 Box::pin(tokens::identify(node, token)).await.map(Some)
             }
-            own => own,
+            own => own.map(Some),
         }
     }
+}
+
+/// Returns the login for a JWT with a valid signature, unless its user has a newer password.
+async fn signed_login(
+    node: &NodeHandle,
+    Claims { caller, password }: Claims,
+) -> Result<Login, ApiError> {
+    let auth = node.auth();
+    let issued_at = caller.auth_revision;
+
+    let Some(password) = password else {
+        // Any change since the token was issued may have been that of its user's password.
+        if issued_at < auth.revision() {
+            return Err(ApiError::AuthOldRevision);
+        }
+        let proof = Proof::Revision(issued_at, auth.password_id(&caller.user));
+        return Ok(Login { caller, proof });
+    };
+
+    let login = Login { caller, proof: Proof::Password(password) };
+    let mut checked = login.check(&auth);
+    if checked.is_err() && issued_at > auth.revision() {
+        // The password may be so new that this member has not applied it.
+        Box::pin(node.read_barrier()).await?;
+        checked = login.check(&node.auth());
+    }
+    checked.map(|()| login).map_err(|_| ApiError::AuthOldRevision)
 }
 
 /// Authenticates the caller and checks the RPC's `access` level before the service runs. Checks
@@ -93,21 +118,49 @@ pub async fn admit(
     options: &AuthOptions,
     access: Access,
     credentials: &Credentials,
-) -> Result<Option<AuthenticatedUser>, Status> {
-    let caller = credentials.caller(node, options).await?;
+) -> Result<Option<Login>, Status> {
+    let login = credentials.login(node, options).await?;
     if access == Access::AdminNow {
         node.read_barrier().await?;
     }
-    let auth = node.auth();
-    match access {
-        Access::Open | Access::ByRequest => {}
-        Access::Known => auth.check_authenticated(caller.as_ref())?,
-        Access::Admin | Access::AdminNow => auth.check_admin(caller.as_ref())?,
-    }
-    Ok(caller.map(AuthenticatedUser))
+    check_access(node, access, login.as_ref())?;
+    Ok(login)
 }
 
-/// Returns the user that `admit` authenticated for this request, if any.
-pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<Caller> {
-    request.extensions().get::<AuthenticatedUser>().map(|asker| asker.0.clone())
+/// Checks an RPC's `access` level against the users and roles that this member has applied.
+pub(crate) fn check_access(
+    node: &NodeHandle,
+    access: Access,
+    login: Option<&Login>,
+) -> Result<(), ApiError> {
+    let check = match access {
+        Access::Open | Access::ByRequest => return Ok(()),
+        Access::Known => AuthState::check_authenticated,
+        Access::Admin | Access::AdminNow => AuthState::check_admin,
+    };
+    if !node.auth_enabled() {
+        return Ok(());
+    }
+
+    let auth = node.auth();
+    check(&auth, Login::caller_in(login, &auth)?)
+}
+
+/// Returns the login that `admit` has accepted for this request, if any.
+pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<Login> {
+    request.extensions().get().cloned()
+}
+
+/// Returns the caller for a command that only needs the root role when it is applied. That check does
+/// not notice a new password, so this one makes sure that no acknowledged change has ended the login.
+pub(crate) async fn confirm(
+    node: &NodeHandle,
+    login: Option<Login>,
+) -> Result<Option<Caller>, ApiError> {
+    let Some(login) = login else { return Ok(None) };
+    if !matches!(login.proof, Proof::Certificate) {
+        node.read_barrier().await?;
+        login.check(&node.auth())?;
+    }
+    Ok(Some(login.caller))
 }

@@ -7,4 +7,5 @@ pub(crate) mod in_flight_limits;
 pub mod password;
 pub(crate) mod redirect;
 pub(crate) mod require_leader;
+pub mod stream_rights;
 pub mod tokens;

@@ -1,14 +1,14 @@
 //! Auth tokens: simple tokens, which the members store, and signed tokens (JWT).
 //!
 //! A JWT states its user, its expiry time and the auth revision at which it was issued, and any
-//! member can verify it with the key. The claims and signing methods match etcd's. The caller reads
-//! the key files.
+//! member can verify it with the key. The claims and signing methods match etcd's. One more claim ties the
+//! token to its user's password. The caller reads the key files.
 
 mod jws;
 
 use jws::Jws;
 use quorate_kv::types::ClusterId;
-use quorate_kv::types::auth::Caller;
+use quorate_kv::types::auth::{Caller, PasswordId};
 use serde_json::{Value, json};
 
 /// The configuration of auth tokens and password hashing.
@@ -40,6 +40,17 @@ pub struct Jwt {
 
 /// The claim that restricts a token to one keyspace.
 const KEYSPACE: &str = "keyspace";
+
+/// The claim that restricts a token to the password for which it was issued.
+const PASSWORD: &str = "password_id";
+
+/// What a JWT says about its user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    pub caller: Caller,
+    /// `None` in a token that etcd, another service or a release before 0.6 has signed.
+    pub password: Option<PasswordId>,
+}
 
 /// A message that explains why the JWT options are invalid.
 pub type KeyError = String;
@@ -74,7 +85,7 @@ impl Jwt {
     /// addition to etcd's claims, a token for a named keyspace contains that keyspace's ID.
     pub fn sign(
         &self,
-        caller: &Caller,
+        Claims { caller, password }: &Claims,
         keyspace: Option<ClusterId>,
         now_ms: u64,
     ) -> Option<String> {
@@ -86,12 +97,15 @@ impl Jwt {
         if let Some(keyspace) = keyspace {
             claims[KEYSPACE] = format!("{:016x}", keyspace.0).into();
         }
+        if let Some(password) = password {
+            claims[PASSWORD] = format!("{:016x}", password.0).into();
+        }
         self.jws.as_ref()?.sign(&claims)
     }
 
     /// Returns the token's user. Returns `None` if the signature is invalid, or the token has
     /// expired, is not valid yet, or belongs to another keyspace.
-    pub fn check(&self, token: &str, keyspace: Option<ClusterId>, now_ms: u64) -> Option<Caller> {
+    pub fn check(&self, token: &str, keyspace: Option<ClusterId>, now_ms: u64) -> Option<Claims> {
         let claims = self.jws.as_ref()?.verify(token)?;
         let now = now_ms as f64 / 1000.0;
         if let Some(end) = claims.get("exp")
@@ -104,17 +118,20 @@ impl Jwt {
         {
             return None;
         }
-        let claimed = match claims.get(KEYSPACE) {
-            Some(claim) => Some(ClusterId(u64::from_str_radix(claim.as_str()?, 16).ok()?)),
-            None => None,
+
+        let optional_id = |name| match claims.get(name) {
+            Some(claim) => u64::from_str_radix(claim.as_str()?, 16).ok().map(Some),
+            None => Some(None),
         };
-        if claimed != keyspace {
+        if optional_id(KEYSPACE)?.map(ClusterId) != keyspace {
             return None;
         }
-        Some(Caller {
+
+        let caller = Caller {
             user: claims.get("username")?.as_str()?.to_owned(),
             auth_revision: revision(claims.get("revision")?)?,
-        })
+        };
+        Some(Claims { caller, password: optional_id(PASSWORD)?.map(PasswordId) })
     }
 }
 
@@ -131,8 +148,9 @@ mod tests {
         Jwt::new("HS256", Some(b"a secret of some length"), None, 60_000).expect("options")
     }
 
-    fn alice() -> Caller {
-        Caller { user: "alice".into(), auth_revision: 7 }
+    fn alice() -> Claims {
+        let caller = Caller { user: "alice".into(), auth_revision: 7 };
+        Claims { caller, password: Some(PasswordId(u64::MAX)) }
     }
 
     #[test]

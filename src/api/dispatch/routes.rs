@@ -2,12 +2,13 @@
 
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
-use super::stream_end::{Ending, either, end_on, ending_with};
+use super::stream_end::{Ending, either, end_on, end_with_right, ending_with};
 use super::{Front, Services, deadline};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::admission::redirect::{Route, can_redirect};
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::connection::server::{ConnectionInfo, RequestHandler};
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
@@ -231,11 +232,16 @@ impl Front {
                 return refusal(true, &in_flight_limits::too_many_requests());
             } else if !is_keyspace_name(&name) {
                 return refusal(true, &ApiError::KeyspaceNotFound.into());
-            } else if let Err(status) = admit(node, options, Access::AdminNow, &credentials).await {
-                return refusal(true, &status);
             }
+            let right = match admit(node, options, Access::AdminNow, &credentials).await {
+                Ok(login) => StreamRight::new(node, login, Right::Admin),
+                Err(status) => return refusal(true, &status),
+            };
             drop(in_flight);
-            front.route(name, request, &via).await.map(TonicBody::new)
+
+            let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
+            let response = front.route(name, request, &via);
+            end_with_right(right, rpc, async { response.await.map(TonicBody::new) }).await
         })
     }
 

@@ -13,6 +13,7 @@ use crate::api::errors;
 use crate::api::rpc_table;
 use crate::api::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
+use crate::member::logins::Login;
 use crate::migration;
 use quorate_engine::io::BoxFuture;
 use quorate_etcd_api::grpc::headers;
@@ -226,8 +227,15 @@ impl Services {
             }
         }
 
+        // A client can delay its message, so the access level is checked again once that has arrived.
+        let has_level = rpc.access != rpc_table::Access::ByRequest;
+        let login = has_level.then(|| request.extensions().get::<Login>().cloned()).flatten();
+        let meter = |bytes| -> Result<(), Status> {
+            authentication::check_access(&self.node, rpc.access, login.as_ref())?;
+            in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes))
+        };
+
         let call = Incoming { request, message_bytes_max };
-        let meter = |bytes| in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes));
         match rpc.service() {
             "etcdserverpb.KV" => pb::kv_server::serve_metered(&self.kv, method, call, &meter).await,
             "etcdserverpb.Watch" => {

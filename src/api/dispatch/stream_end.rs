@@ -1,17 +1,22 @@
-//! Ends an open-ended call with an error in its client's protocol when its member stops, or has an outage.
+//! Ends an open-ended call with an error in its client's protocol when its member stops or has an outage,
+//! or when the administrator who acts in another keyspace loses that right.
 
 use crate::api::admission::in_flight_limits::PartialMessage;
+use crate::api::admission::stream_rights::StreamRight;
 use crate::api::gateway;
 use crate::api::routing::refusal::refusal;
+use crate::api::rpc_table::{Kind, Rpc};
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Response};
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use quorate_engine::io::{BoxFuture, biased_select};
 use quorate_kv::types::ApiError;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codegen::BoxStream;
 
 /// Resolves when a call is to end, with what its client is told.
 pub(super) type Ending = BoxFuture<Status>;
@@ -59,6 +64,58 @@ pub(super) async fn end_on(
     response.map(|body| Body::new(EndingBody { body, ending, position }))
 }
 
+/// Returns the gRPC `response` of another keyspace, but ends it with `right`. The response may come from
+/// another member, so its messages are not known here, and the last one can be cut off.
+pub(super) async fn end_with_right(
+    mut right: StreamRight,
+    rpc: Option<&Rpc>,
+    response: impl Future<Output = Response<Body>>,
+) -> Response<Body> {
+    // A unary call that has taken effect must report its outcome. It may be the change that ends the right.
+    let Some(rpc) = rpc.filter(|rpc| rpc.kind != Kind::Unary || rpc.waits_for_turn()) else {
+        return response.await;
+    };
+    let response = match right.during(response).await {
+        Ok(response) if rpc.kind == Kind::Unary || response.body().is_end_stream() => {
+            return response;
+        }
+        Ok(response) => response,
+        Err(status) => return refusal(true, &status),
+    };
+
+    response.map(|mut body| {
+        let frames = Box::pin(stream::poll_fn(move |cx| Pin::new(&mut body).poll_frame(cx)));
+        let frames = if rpc.is_subscription() {
+            right.guard_other_keyspace(frames)
+        } else {
+            right.guard(frames)
+        };
+        Body::new(GrpcFrames(frames))
+    })
+}
+
+/// A gRPC body that reports an error of its stream as the call's status.
+struct GrpcFrames(BoxStream<Frame<Bytes>>);
+
+impl http_body::Body for GrpcFrames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(self.0.poll_next_unpin(cx));
+        Poll::Ready(frame.map(|frame| frame.or_else(|status| trailers(&status))))
+    }
+}
+
+fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers)?;
+    Ok(Frame::trailers(trailers))
+}
+
 /// How far the current message has been sent. Clients report a truncated one as corrupt, and give up.
 enum Position {
     Grpc(PartialMessage),
@@ -87,11 +144,7 @@ impl Position {
     /// Returns the frame that ends the response with `status`.
     fn last_frame(&self, status: &Status) -> Result<Frame<Bytes>, Status> {
         match self {
-            Position::Grpc(_) => {
-                let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers)?;
-                Ok(Frame::trailers(trailers))
-            }
+            Position::Grpc(_) => trailers(status),
             Position::Json { .. } => Ok(Frame::data(gateway::error_line(status))),
         }
     }
@@ -139,7 +192,6 @@ impl http_body::Body for EndingBody {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
-    use http_body::Body as _;
     use std::task::Waker;
     use tokio::sync::mpsc;
 

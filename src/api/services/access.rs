@@ -2,6 +2,7 @@
 
 use crate::member::NodeHandle;
 use crate::member::handle::LeaseTtl;
+use crate::member::logins::Login;
 use crate::migration::forward::{self, Call, Forwarded};
 use crate::migration::users::{self, Effect};
 use quorate_kv::Response;
@@ -130,11 +131,11 @@ impl KeyspaceAccess {
     /// must propose the change itself.
     pub async fn change_users<'a>(
         &self,
-        caller: Option<&Caller>,
+        login: Option<&Login>,
         effect: Effect<'_>,
         call: Call<'a, i64>,
     ) -> Result<Option<i64>, Status> {
-        Box::pin(users::change(self, caller, effect, call)).await
+        Box::pin(users::change(self, login, effect, call)).await
     }
 
     /// Fails if auth is disabled here, but the source may have enabled it and does not answer.

@@ -2,11 +2,12 @@
 
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
-use crate::api::admission::authentication::caller_of;
+use crate::api::admission::authentication::{caller_of, confirm};
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::password;
-use crate::api::admission::tokens::{AuthOptions, TokenKind};
+use crate::api::admission::tokens::{AuthOptions, Claims, TokenKind};
 use crate::member::NodeHandle;
+use crate::member::logins::Login;
 use crate::migration::tokens;
 use crate::migration::users::Effect;
 use bytes::Bytes;
@@ -66,9 +67,10 @@ impl Hasher<'_> {
 impl AuthService<KeyspaceAccess> {
     async fn change(
         &self,
-        caller: Option<Caller>,
+        login: Option<Login>,
         command: AuthCommand,
     ) -> Result<pb::ResponseHeader, Status> {
+        let caller = confirm(&self.node, login).await?;
         let command = Command::Auth(command);
         let done = self.node.propose_as(caller, command).await?;
         Ok(header(&self.node, done.revision))
@@ -156,10 +158,11 @@ impl AuthService<KeyspaceAccess> {
             }
 
             let caller = Caller { user: name.to_owned(), auth_revision };
+            let claims = Claims { caller, password: Some(auth.password_id(name)) };
             let token = match &self.options.tokens {
                 TokenKind::Simple => tokens::mark_as_local(&self.node, token),
                 TokenKind::Signed(jwt) => {
-                    let signed = jwt.sign(&caller, self.node.keyspace(), self.node.wall_ms());
+                    let signed = jwt.sign(&claims, self.node.keyspace(), self.node.wall_ms());
                     // This is etcd's message for a member that has only a public key.
                     let text = "auth: token signing attempted with verify-only key";
                     signed.ok_or_else(|| Status::unknown(text))?
@@ -216,11 +219,11 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserGetRequest>,
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-                let caller = caller_of(&request);
+                let login = caller_of(&request);
                 let (view, header) = self.auth_view().await?;
                 let auth = view.auth();
                 let name = request.into_inner().name;
-                auth.check_user_get(caller.as_ref(), &name)?;
+                auth.check_user_get(Login::caller_in(login.as_ref(), auth)?, &name)?;
                 let user = auth.user(&name).ok_or(ApiError::UserNotFound)?;
                 let roles = user.roles.iter().cloned().collect();
                 Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
@@ -230,9 +233,9 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthUserListRequest>,
             ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-                let caller = caller_of(&request);
+                let login = caller_of(&request);
                 let (view, header) = self.auth_view().await?;
-                view.auth().check_admin(caller.as_ref())?;
+                view.auth().check_admin(Login::caller_in(login.as_ref(), view.auth())?)?;
                 let users = view.auth().users().map(|(name, _)| name.clone()).collect();
                 Ok(Response::new(pb::AuthUserListResponse { header, users }))
             }
@@ -241,11 +244,11 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleGetRequest>,
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-                let caller = caller_of(&request);
+                let login = caller_of(&request);
                 let (view, header) = self.auth_view().await?;
                 let auth = view.auth();
                 let role = request.into_inner().role;
-                auth.check_role_get(caller.as_ref(), &role)?;
+                auth.check_role_get(Login::caller_in(login.as_ref(), auth)?, &role)?;
                 let found = auth.permissions(&role);
                 let mut permissions = found.ok_or(ApiError::RoleNotFound)?;
                 if role == ROOT {
@@ -261,9 +264,9 @@ macro_rules! changes {
                 &self,
                 request: Request<pb::AuthRoleListRequest>,
             ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-                let caller = caller_of(&request);
+                let login = caller_of(&request);
                 let (view, header) = self.auth_view().await?;
-                view.auth().check_admin(caller.as_ref())?;
+                view.auth().check_admin(Login::caller_in(login.as_ref(), view.auth())?)?;
                 let roles = view.auth().roles().cloned().collect();
                 Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
             }
@@ -273,7 +276,7 @@ macro_rules! changes {
                     &self,
                     request: Request<pb::$request>,
                 ) -> Result<Response<pb::$response>, Status> {
-                    let caller = caller_of(&request);
+                    let login = caller_of(&request);
                     let ($hasher, $r) = (self.hasher(&request), request.into_inner());
                     let effect = [$($effect,)? Effect::Other][0];
 
@@ -285,14 +288,14 @@ macro_rules! changes {
                             Ok(response.into_inner().header.unwrap_or_default().revision)
                         }) as BoxFutureRef<'_, _>
                     };
-                    let forwarded = self.node.change_users(caller.as_ref(), effect, &call);
+                    let forwarded = self.node.change_users(login.as_ref(), effect, &call);
                     if let Some(revision) = forwarded.await? {
                         let header = Some(header(&self.node, revision));
                         return Ok(Response::new(pb::$response { header }));
                     }
 
                     let command = $command;
-                    let header = Some(self.change(caller, command).await?);
+                    let header = Some(self.change(login, command).await?);
                     Ok(Response::new(pb::$response { header }))
                 }
             )*

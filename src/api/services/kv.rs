@@ -4,7 +4,8 @@ pub(crate) mod range_stream;
 
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
-use crate::api::admission::authentication::caller_of;
+use crate::api::admission::authentication::{caller_of, confirm};
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::errors::{after_write, in_keyspace, not_for_learners};
 use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
@@ -74,7 +75,7 @@ impl Kv for KvService<KeyspaceAccess> {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = caller_of(&request).map(Caller::from);
         if self.node.is_restricted_learner() && !request.get_ref().serializable {
             let version = request.metadata().get("client-api-version");
             return Err(not_for_learners(version.map(|version| version.as_encoded_bytes())));
@@ -103,19 +104,21 @@ impl Kv for KvService<KeyspaceAccess> {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
-        let caller = caller_of(&request);
+        let login = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
         let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
-        view.auth().check_read(caller.as_ref(), &request)?;
+        view.auth().check_read(login.as_ref().map(|login| &login.caller), &request)?;
+
+        let right = StreamRight::new(&self.node, login, Right::Read(request.range.clone()));
         let read = view.read(request)?;
-        Ok(Response::new(range_stream::stream(&self.node, read)))
+        Ok(Response::new(right.guard(range_stream::stream(&self.node, read))))
     }
 
     async fn put(
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = caller_of(&request).map(Caller::from);
         let put = convert::put_from_proto(request.into_inner())?;
         let (header, reply, _) = self.write(caller, Command::Put(put)).await?;
         let Reply::Put(reply) = reply else { unexpected(&reply) };
@@ -126,7 +129,7 @@ impl Kv for KvService<KeyspaceAccess> {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = caller_of(&request).map(Caller::from);
         let delete = convert::delete_from_proto(request.into_inner())?;
         let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
         let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
@@ -147,7 +150,7 @@ impl Kv for KvService<KeyspaceAccess> {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = caller_of(&request).map(Caller::from);
         let ops_max = self.node.limits().txn_ops_max;
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
         mvcc::check_txn(&txn, ops_max)?;
@@ -183,7 +186,7 @@ impl Kv for KvService<KeyspaceAccess> {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = confirm(&self.node, caller_of(&request)).await?;
         let compact = convert::compact_from_proto(request.into_inner());
         let (header, ..) = self.write(caller, Command::Compact(compact)).await?;
         Ok(Response::new(pb::CompactionResponse { header: Some(header) }))

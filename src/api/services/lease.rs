@@ -4,11 +4,12 @@ mod keep_alive;
 
 use super::access::{KeyspaceAccess, MayLag, Read};
 use super::common::{header, unexpected};
-use crate::api::admission::authentication::caller_of;
+use crate::api::admission::authentication::{caller_of, confirm};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::rpc_table::Counters;
 use crate::member::NodeHandle;
+use crate::member::logins::Login;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::lease_server::Lease;
 use quorate_kv::auth::Need;
@@ -54,7 +55,7 @@ impl Lease for LeaseService<KeyspaceAccess> {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let caller = caller_of(&request);
+        let caller = confirm(&self.node, caller_of(&request)).await?;
         let ids = vec![LeaseId(request.into_inner().id)];
         let command = Command::LeaseRevoke { ids, leader: None };
         let done = self.node.propose_as(caller, command).await?;
@@ -75,13 +76,14 @@ impl Lease for LeaseService<KeyspaceAccess> {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let caller = caller_of(&request);
+        let login = caller_of(&request);
         let request = request.into_inner();
         let lease = LeaseId(request.id);
 
         let mut checked = None;
         if request.keys {
             let view = self.node.view(Read::Keys { serializable: false }).await?;
+            let caller = Login::caller_in(login.as_ref(), view.auth())?.cloned();
             if let Some((_, error)) =
                 self.node.first_refused(&view, caller, Need::Read, &[lease]).await
             {
@@ -111,8 +113,9 @@ impl Lease for LeaseService<KeyspaceAccess> {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let caller = caller_of(&request);
-        self.node.auth().check_authenticated(caller.as_ref())?;
+        let auth = self.node.auth();
+        let caller = Login::caller_in(caller_of(&request).as_ref(), &auth)?.cloned();
+        auth.check_authenticated(caller.as_ref())?;
 
         // As in etcd, this reads the member's applied state without a read barrier.
         let forwarded = self.node.source_leases().await?;

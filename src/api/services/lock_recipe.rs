@@ -11,12 +11,15 @@
 
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::errors::row;
 use crate::api::responses::range_reads;
 use crate::member::WatchStream;
+use crate::member::logins::Login;
 use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
 use bytes::Bytes;
+use quorate_engine::io::biased_select;
 use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
 use quorate_kv::auth::Need;
 use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
@@ -57,7 +60,7 @@ pub fn unknown(error: ApiError) -> Status {
 #[derive(Clone)]
 pub struct Recipe {
     pub node: KeyspaceAccess,
-    pub caller: Option<Caller>,
+    pub caller: Option<Login>,
 }
 
 impl Recipe {
@@ -67,7 +70,8 @@ impl Recipe {
 
     async fn propose(&self, command: Command) -> Result<Committed, Status> {
         let _permit = self.node.admit_growth(self.caller.is_some(), &command).await?;
-        self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
+        let caller = Login::caller_in(self.caller.as_ref(), &self.node.auth()).map_err(unknown)?;
+        self.node.propose_as(caller.cloned(), command).await.map_err(unknown)
     }
 
     /// Returns a caller whose authentication stays valid when users or roles change. Each of its
@@ -78,7 +82,7 @@ impl Recipe {
 
     /// Lets a call that has been admitted go on however long it takes.
     pub fn outlive_auth_changes(&mut self) {
-        self.caller = self.caller.take().map(|caller| Recipe::lasting_caller(caller.user));
+        self.caller = self.caller.take().map(Login::lasting);
     }
 
     /// Returns the lease for the transaction that `txn` builds. If `lease` is 0, this checks that the
@@ -95,7 +99,8 @@ impl Recipe {
         // The new lease has no keys.
         let id = LeaseId(self.node.random_id());
         let auth = self.linearizable_view().await?.auth().clone();
-        let permitted = auth.check_txn(self.caller.as_ref(), &txn(id), &|_| Ok(Vec::new()));
+        let caller = Login::caller_in(self.caller.as_ref(), &auth).map_err(unknown)?;
+        let permitted = auth.check_txn(caller, &txn(id), &|_| Ok(Vec::new()));
         permitted.expect("nothing is read from the store").map_err(unknown)?;
 
         // Create the guard before the grant, because the client may disconnect while the grant is
@@ -158,14 +163,23 @@ impl Recipe {
 
     /// Reads several ranges at one revision, linearizably. Returns the first key of each, and the
     /// revision.
+    ///
+    /// A single key is the caller's own in a queue, so the caller must still be allowed to write it.
+    /// Otherwise a contender that has lost its permission would be granted the lock.
     pub async fn first_keys<const N: usize>(
         &self,
         requests: [RangeRequest; N],
     ) -> Result<([Option<KeyValue>; N], i64), Status> {
         let view = self.linearizable_view().await?;
+        let auth = view.auth();
+        let caller = Login::caller_in(self.caller.as_ref(), auth).map_err(unknown)?;
+
         let mut reads = Vec::new();
         for request in requests {
-            view.auth().check_read(self.caller.as_ref(), &request).map_err(unknown)?;
+            auth.check_read(caller, &request).map_err(unknown)?;
+            if request.range.is_single() {
+                auth.check_range(caller, Need::Write, &request.range).map_err(unknown)?;
+            }
             reads.push(view.clone().read(request).map_err(unknown)?);
         }
 
@@ -181,14 +195,16 @@ impl Recipe {
         Ok((owner, revision))
     }
 
-    /// Watches `range` from revision `start`.
+    /// Watches `range` from revision `start`, for as long as the caller may read it.
     pub fn watch(&self, range: KeyRange, start: i64) -> Result<RangeWatch, Status> {
-        let auth = self.node.auth();
-        auth.check_range(self.caller.as_ref(), Need::Read, &range).map_err(unknown)?;
+        let mut right =
+            StreamRight::new(&self.node, self.caller.clone(), Right::Read(range.clone()));
+        right.check().map_err(unknown)?;
+
         self.node.check_watchers()?;
         let stream = self.node.open_watch().map_err(unknown)?;
         stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
-        Ok(RangeWatch { stream, large: None })
+        Ok(RangeWatch { stream, right, large: None })
     }
 }
 
@@ -213,7 +229,9 @@ impl Drop for GrantedLease {
             // Nothing waits for the result, because the lease soon expires anyway.
             self.recipe.outlive_auth_changes();
             let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
-            self.recipe.node.propose_and_forget(self.recipe.caller.take(), revoke);
+            self.recipe
+                .node
+                .propose_and_forget(self.recipe.caller.take().map(Caller::from), revoke);
         }
     }
 }
@@ -221,6 +239,7 @@ impl Drop for GrantedLease {
 /// A watch on one key range.
 pub struct RangeWatch {
     stream: WatchStream,
+    right: StreamRight,
     /// The rest of a large revision.
     large: Option<StoredEvents>,
 }
@@ -230,8 +249,17 @@ impl RangeWatch {
         self.stream.exempt_from_limit();
     }
 
-    /// Waits for a deletion, or for a compaction that may have hidden one.
+    /// Waits until the caller must read again: after a deletion, a compaction that may have hidden one,
+    /// or a change of users or roles.
     pub async fn deleted(&mut self) -> Result<(), Status> {
+        let users_change = self.right.next_change();
+        biased_select! {
+            () = users_change => Ok(()),
+            deleted = self.next_deletion() => deleted,
+        }
+    }
+
+    async fn next_deletion(&mut self) -> Result<(), Status> {
         while let Some(events) = self.next().await? {
             if events.iter().any(|event| event.kind == EventKind::Delete) {
                 break;
@@ -253,7 +281,7 @@ impl RangeWatch {
                 return Ok(Some(events));
             }
 
-            let outputs = match self.stream.next_output().await {
+            let outputs = match self.right.during(self.stream.next_output()).await? {
                 None => return Err(unknown(ApiError::Stopped)),
                 Some(WatchOutput::Messages(outputs)) => outputs,
                 Some(WatchOutput::Large(large)) => {

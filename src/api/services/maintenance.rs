@@ -7,7 +7,9 @@ use super::access::{KeyspaceAccess, MayLag, Read};
 use super::common::{header, unexpected};
 use super::snapshot;
 use crate::api::admission::authentication::caller_of;
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::member::NodeHandle;
+use crate::member::logins::Login;
 use crate::member::long_reads::slice_steps;
 use crate::migration::alarms as source_alarms;
 use quorate_etcd_api::convert;
@@ -54,14 +56,14 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         &self,
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
-        let caller = caller_of(&request);
+        let login = caller_of(&request);
         let message = request.into_inner();
         let is_get = message.action == pb::alarm_request::AlarmAction::Get as i32;
         let view = self.node.view(Read::Alarms { serializable: is_get }).await?;
 
         // A permission error takes precedence over an invalid request.
         let auth = view.auth();
-        let caller = caller.as_ref();
+        let caller = Login::caller_in(login.as_ref(), auth)?;
         let permitted =
             if is_get { auth.check_authenticated(caller) } else { auth.check_admin(caller) };
         permitted?;
@@ -160,14 +162,17 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
-        if self.node.is_default() {
+        let right = StreamRight::new(&self.node, caller_of(&request), Right::Admin);
+        let response = if self.node.is_default() {
             // `dispatch` puts the relay (this thread's channels to other members) in the
             // request's extensions.
             let relay = request.extensions().get().cloned().unwrap_or_default();
-            let user = caller_of(&request).map(|caller| caller.user);
-            return snapshot::of_cluster(&self.node, relay, user).await;
-        }
-        snapshot::stream(&self.node, &self.node, false).await
+            let user = caller_of(&request).map(|login| login.caller.user);
+            snapshot::of_cluster(&self.node, relay, user).await?
+        } else {
+            snapshot::stream(&self.node, &self.node, false).await?
+        };
+        Ok(response.map(|stream| right.guard(stream)))
     }
 
     async fn move_leader(

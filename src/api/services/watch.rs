@@ -5,11 +5,13 @@
 //! responses into fragments, and shares encoded events between the watchers of a thread.
 
 pub(super) mod large_events;
+mod rights;
 
 use super::access::KeyspaceAccess;
 use super::common::header;
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, updates_lost};
+use crate::api::admission::stream_rights::check_reader;
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::responses::step_stream::{flat, unfold};
@@ -26,11 +28,11 @@ use quorate_etcd_api::grpc::raw_chunks::RawChunks;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_etcd_api::proto::etcdserverpb::watch_server::Watch;
-use quorate_kv::auth::Need;
 use quorate_kv::mvcc::event_bytes;
 use quorate_kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
 use quorate_kv::types::{ApiError, KeyRange};
 use quorate_raft::buggify;
+use rights::WatchRights;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::codegen::{BoxStream, async_trait};
@@ -73,6 +75,7 @@ impl Watch for WatchService {
             node: self.node.clone(),
             options: self.options.clone(),
             credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
+            rights: WatchRights::new(&self.node),
             hub,
             leader_lost: updates_lost(&self.node, request.metadata().as_ref()),
             chunks: request.extensions().get().cloned(),
@@ -94,6 +97,7 @@ struct Session {
     node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     credentials: Credentials,
+    rights: WatchRights,
     hub: WatchStream,
     /// Resolves when the stream must fail with "no leader". It never resolves unless the client
     /// requires a leader.
@@ -142,6 +146,12 @@ impl Session {
             if self.is_finished {
                 return None;
             }
+            if self.waiting.is_empty()
+                && let Err(status) = self.rights.check()
+            {
+                self.is_finished = true;
+                return Some((Err(status), self));
+            }
             if !self.waiting.is_empty() {
                 if let Some(events) = self.encode_waiting()
                     && let Err(status) = Box::pin(self.send_in_chunks(events)).await
@@ -163,6 +173,7 @@ impl Session {
                     },
                     out = hub.next_output() => Step::HubOutput(out),
                     () = &mut self.leader_lost => Step::LeaderLost,
+                    () = self.rights.changed() => Step::UsersChanged,
                 }
             };
 
@@ -185,6 +196,8 @@ impl Session {
                     self.is_finished = true;
                     return Some((Err(ApiError::NoLeader.into()), self));
                 }
+                // The next iteration checks the stream's rights.
+                Step::UsersChanged => {}
                 Step::HubOutput(Some(out)) => self.queue_responses(out),
                 Step::HubOutput(None) => {
                     self.is_finished = true;
@@ -200,12 +213,16 @@ impl Session {
                 let create = create_from_proto(create);
                 // Skip the permission check if the start revision is negative. `hub.create` then
                 // rejects the request as invalid, for any user.
+                let range = permission_range(&create.range);
                 let refused = match create.start_revision {
                     ..0 => None,
-                    _ => self.permits(&create.range).await.err(),
+                    _ => self.permits(&range).await.err(),
                 };
                 match refused {
-                    None => self.hub.create(create),
+                    None => {
+                        self.rights.add(range);
+                        self.hub.create(create);
+                    }
                     Some(refused) => self.refuse(refused),
                 }
             }
@@ -216,23 +233,21 @@ impl Session {
         }
     }
 
-    /// Checks the watcher limit and the caller's permission for a new watcher. As in etcd, existing
-    /// watchers are not checked again. The error is the response to send.
+    /// Checks the watcher limit and the caller's permission for a new watcher. The error is the
+    /// response to send.
     async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
         let node = &self.node;
-        // An empty key stands for the smallest possible key.
-        let first =
-            if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
-        let range = KeyRange { key: first, end: range.end.clone() };
-
         let checked = async {
             node.check_watchers()?;
             node.check_open_to_all().await?;
             if !node.auth_enabled() {
                 return Ok(());
             }
-            let caller = self.credentials.caller(node, &self.options).await?;
-            node.auth().check_range(caller.as_ref(), Need::Read, &range)
+
+            let login = self.credentials.login(node, &self.options).await?;
+            check_reader(&node.auth(), login.as_ref(), [range])?;
+            self.rights.log_in(login);
+            Ok(())
         };
 
         checked.await.map_err(|error| {
@@ -264,10 +279,18 @@ impl Session {
             }
             self.queue_responses(said);
         }
-        self.waiting.push_back(Waiting::Frame(refused));
+
+        // Responses are dropped once a right has ended, and this one must not take the place of another.
+        if self.rights.check().is_ok() {
+            self.waiting.push_back(Waiting::Frame(refused));
+        }
     }
 
     fn queue_responses(&mut self, out: WatchOutput) {
+        if !self.rights.admit(&out) {
+            return;
+        }
+
         match out {
             WatchOutput::Large(events) if self.chunks.is_some() => {
                 let CreateRequest { watch_id, prev_kv, fragment, .. } = events.large.request;
@@ -420,6 +443,14 @@ enum Step {
     ClientRequest(Result<Option<pb::WatchRequest>, Status>),
     HubOutput(Option<WatchOutput>),
     LeaderLost,
+    UsersChanged,
+}
+
+/// Returns the keys that a watcher of `range` must be allowed to read. An empty key stands for the
+/// smallest possible key.
+fn permission_range(range: &KeyRange) -> KeyRange {
+    let key = if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
+    KeyRange { key, end: range.end.clone() }
 }
 
 fn create_from_proto(r: pb::WatchCreateRequest) -> CreateRequest {

@@ -1,12 +1,13 @@
 //! The users and roles at one applied index.
 
 use super::rights::Rights;
-use crate::types::auth::{AuthCommand, Permission, PermissionKind, ROOT, TokenChange};
+use crate::types::auth::{AuthCommand, PasswordId, Permission, PermissionKind, ROOT, TokenChange};
 use crate::types::reply::Reply;
 use crate::types::{ApiError, KeyRange, LogIndex};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::reader::{DecodeError, Reader};
 use quorate_engine::codec::varint::{put_bytes, put_strings, put_varint};
+use sha1::{Digest, Sha1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -55,6 +56,9 @@ pub struct AuthDone {
     pub tokens: Vec<TokenChange>,
 }
 
+/// Not a bcrypt hash, so no password matches it. Unlike a user without a hash, its user can be given one.
+const UNMATCHABLE_HASH: &[u8] = b"*";
+
 const CONFIG: u8 = b'c';
 const USER: u8 = b'u';
 const ROLE: u8 = b'r';
@@ -68,6 +72,12 @@ impl AuthState {
     }
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
+    }
+    /// Returns the ID of a user's current password, which is 0 if the user does not exist.
+    pub fn password_id(&self, name: &str) -> PasswordId {
+        let Some(user) = self.user(name) else { return PasswordId::default() };
+        let digest = Sha1::digest(user.password_hash.as_deref().unwrap_or_default());
+        PasswordId(u64::from_be_bytes(*digest.first_chunk().expect("SHA-1 has 20 bytes")))
     }
     /// Returns all users, ordered by name.
     pub fn users(&self) -> impl Iterator<Item = (&String, &User)> {
@@ -139,7 +149,12 @@ impl AuthState {
         let mut token = String::new();
         if !token_prefix.is_empty() {
             token = format!("{token_prefix}.{}", index.0);
-            done.tokens.push(TokenChange::Granted { token: token.clone(), user: user.into() });
+            let password = self.password_id(user);
+            done.tokens.push(TokenChange::Granted {
+                token: token.clone(),
+                user: user.into(),
+                password,
+            });
         }
         done.reply = Reply::Authenticated { token, auth_revision: self.revision };
         Ok(())
@@ -309,6 +324,20 @@ impl AuthState {
             state.insert_user(name, User { password_hash, roles, rights: Rights::default() });
         }
         state
+    }
+
+    /// Returns these users with auth enabled, and with a root user that has the root role and
+    /// `password_hash`. Without a hash, nobody can log in as root until its password is changed.
+    pub fn closed(mut self, password_hash: Option<Bytes>) -> AuthState {
+        let mut root = self.user(ROOT).cloned().unwrap_or_default();
+        root.password_hash = Some(password_hash.unwrap_or(Bytes::from_static(UNMATCHABLE_HASH)));
+        root.roles.insert(ROOT.to_owned());
+
+        self.roles.entry(ROOT.to_owned()).or_default();
+        self.insert_user(ROOT.to_owned(), root);
+        self.enabled = true;
+        self.revision += 1;
+        self
     }
 
     /// Gives each user the password that it has in `other`, or none.

@@ -153,7 +153,11 @@ fn a_token_is_replicated_and_revoked_with_its_user() {
     let ask = AuthCommand::Authenticate { user: "alice".into(), token_prefix: "abc".into() };
     let done = store.ok(ask);
     let token = "abc.9".to_string();
-    assert_eq!(done.tokens, [TokenChange::Granted { token: token.clone(), user: "alice".into() }]);
+    let password = store.state.password_id("alice");
+    assert_eq!(
+        done.tokens,
+        [TokenChange::Granted { token: token.clone(), user: "alice".into(), password }]
+    );
     let auth_revision = store.state.revision();
     assert_eq!(done.reply, Reply::Authenticated { token, auth_revision });
     let gone = [TokenChange::UserGone { user: "alice".into() }];

@@ -123,7 +123,9 @@ impl Write<'_> {
                 let users = &self.keyspace.auth;
                 require(*user_steps == migration.user_steps)?;
                 require(users.is_enabled() && users.user(user).is_some())?;
-                let granted = TokenChange::Granted { token: token.clone(), user: user.clone() };
+                let password = users.password_id(user);
+                let granted =
+                    TokenChange::Granted { token: token.clone(), user: user.clone(), password };
                 self.state.tokens.push(granted);
             }
             &Step::Compact { revision } => {

@@ -15,6 +15,11 @@ pub struct Caller {
     pub auth_revision: u64,
 }
 
+/// Identifies one setting of a user's password. It is derived from the salted hash, so it differs each
+/// time, even for the same password, and is of no use for guessing that password.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PasswordId(pub u64);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PermissionKind {
     Read,
@@ -113,6 +118,7 @@ pub enum TokenChange {
     Granted {
         token: String,
         user: String,
+        password: PasswordId,
     },
     /// The user was deleted or changed its password, so all of its tokens are invalid.
     UserGone {

@@ -4,6 +4,8 @@
 //! users and limits, and work while it is suspended or marked as deleted.
 
 use super::KeyspacesService;
+use crate::api::admission::authentication::caller_of;
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::responses::step_stream::unfold;
 use crate::api::services::access::{KeyspaceAccess, MayLag};
 use crate::api::services::watch::large_events::interrupted;
@@ -132,20 +134,26 @@ impl KeyspacesService<KeyspaceAccess> {
             return Err(Status::invalid_argument("quorate: start_revision must be at least 1"));
         }
 
+        let right = StreamRight::new(&self.node, caller_of(&request), Right::Admin);
         let group = self.identify(&params.name, params.cluster_id).await?;
         if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
-            return Ok(Box::pin(remote.follow(request).await?.into_inner()));
+            return Ok(right.guard(Box::pin(remote.follow(request).await?.into_inner())));
         }
 
         let node = self.local_replica(group).await?;
         let feed =
             Feed { node, next: params.start_revision, watch: None, large: None, is_created: false };
-        Ok(Box::pin(unfold(Some(feed), |feed: Option<Feed>| async move {
+        let messages = Box::pin(unfold(Some(feed), |feed: Option<Feed>| async move {
             let mut feed = feed?;
             let message = feed.next().await;
             let continues = message.as_ref().is_ok_and(|message| !message.canceled);
             Some((message, continues.then_some(feed)))
-        })))
+        }));
+
+        Ok(match group {
+            GroupId::ROOT => right.guard(messages),
+            _ => right.guard_other_keyspace(messages),
+        })
     }
 }
 

@@ -8,6 +8,8 @@ mod placement;
 mod status;
 
 use super::snapshot;
+use crate::api::admission::authentication::caller_of;
+use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::relay_channels::Relay;
 use crate::api::routing::keyspace_selection::Naming;
 use crate::api::services::access::KeyspaceAccess;
@@ -92,6 +94,37 @@ impl KeyspacesService<KeyspaceAccess> {
         let phase = Some(Phase::Deleted);
         let mark_deleted = ClusterCommand::ChangeGroup { group, quota_bytes: None, phase };
         self.node.propose_cluster(mark_deleted).await.map(drop)
+    }
+
+    async fn export_keyspace(
+        &self,
+        request: Request<pb::KeyspaceExportRequest>,
+    ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
+        if request.get_ref().name == quorate_kv::types::keyspace::DEFAULT_KEYSPACE {
+            self.node.read_barrier().await?;
+            return snapshot::stream(&self.node, &self.node, false).await;
+        }
+
+        let group = self.find(&request.get_ref().name).await?;
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
+            return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
+        }
+
+        let local_replica = self.local_replica(group).await?;
+        if self.phase(local_replica.group()) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+
+        let barrier = local_replica.read_barrier_in_any_phase().await;
+        let is_behind = barrier.is_err()
+            && request.metadata().contains_key(snapshot::LAST_APPLIED_HEADER)
+            && self.node.long_commands().contains_key(&group);
+        if !is_behind {
+            barrier?;
+        }
+        snapshot::stream(&self.node, &local_replica, is_behind).await
     }
 
     /// Returns a keyspace's settings, health and statistics, using only what this member knows
@@ -270,31 +303,8 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
         &self,
         request: Request<pb::KeyspaceExportRequest>,
     ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
-        if request.get_ref().name == quorate_kv::types::keyspace::DEFAULT_KEYSPACE {
-            self.node.read_barrier().await?;
-            return snapshot::stream(&self.node, &self.node, false).await;
-        }
-
-        let group = self.find(&request.get_ref().name).await?;
-        if let Some((mut remote, request)) =
-            self.forward_if_remote(group, &request, request.get_ref())
-        {
-            return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
-        }
-
-        let local_replica = self.local_replica(group).await?;
-        if self.phase(local_replica.group()) == Phase::Loading {
-            return Err(ApiError::KeyspaceLoading.into());
-        }
-
-        let barrier = local_replica.read_barrier_in_any_phase().await;
-        let is_behind = barrier.is_err()
-            && request.metadata().contains_key(snapshot::LAST_APPLIED_HEADER)
-            && self.node.long_commands().contains_key(&group);
-        if !is_behind {
-            barrier?;
-        }
-        snapshot::stream(&self.node, &local_replica, is_behind).await
+        let right = StreamRight::new(&self.node, caller_of(&request), Right::Admin);
+        Ok(self.export_keyspace(request).await?.map(|stream| right.guard(stream)))
     }
 
     async fn probe(

@@ -10,6 +10,7 @@ use crate::api::responses::step_stream::unfold;
 use crate::api::rpc_table::{Counters, KEEP_ALIVE};
 use crate::api::services::access::{KeyspaceAccess, MayLag, Read};
 use crate::api::services::common::header;
+use crate::member::logins::Login;
 use crate::member::time_slice::TimeSlice;
 use crate::migration;
 use futures_util::{StreamExt, future, stream};
@@ -19,7 +20,7 @@ use quorate_kv::auth::Need;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::{ApiError, LeaseId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status, Streaming};
 
@@ -41,7 +42,7 @@ pub(super) fn responses(
     let headers = request.metadata().as_ref();
     let credentials = Credentials::of(headers, request.extensions());
     let state = KeepAlive {
-        renewer: Renewer { node: node.clone(), options, credentials },
+        renewer: Renewer { node: node.clone(), options, credentials, accepted: OnceLock::new() },
         client: (!migration::is_follower(headers)).then(|| node.note_keep_alives()),
         leader_lost: leader_lost(node, headers),
         member_stops: node.stream_must_end(),
@@ -183,6 +184,8 @@ struct Renewer {
     node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     credentials: Credentials,
+    /// The login with which a renewal was first permitted. It outlasts its token.
+    accepted: OnceLock<Login>,
 }
 
 impl Renewer {
@@ -219,8 +222,23 @@ impl Renewer {
 
     /// Renewing needs write permission on every key of the lease.
     async fn check(&self, view: KeyspaceView, leases: &[LeaseId]) -> Result<Refusal, ApiError> {
-        let caller = self.credentials.caller(&self.node, &self.options).await?;
-        Ok(self.node.first_refused(&view, caller, Need::Write, leases).await)
+        // The token is presented for each batch, because that keeps a simple token from expiring.
+        let presented = self.credentials.login(&self.node, &self.options).await;
+        let login = match (presented, self.accepted.get()) {
+            (Ok(Some(login)), Some(_)) => Some(login.lasting()),
+            (Err(ApiError::InvalidAuthToken | ApiError::AuthOldRevision), Some(accepted)) => {
+                accepted.check(&self.node.auth())?;
+                Some(accepted.clone())
+            }
+            (presented, _) => presented?,
+        };
+
+        let caller = login.as_ref().map(|login| login.caller.clone());
+        let refusal = self.node.first_refused(&view, caller, Need::Write, leases).await;
+        if let Some(login) = login.filter(|_| refusal.is_none()) {
+            self.accepted.get_or_init(|| login.lasting());
+        }
+        Ok(refusal)
     }
 }
 
