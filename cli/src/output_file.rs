@@ -7,10 +7,10 @@
 
 use crate::with_suffix;
 use std::ffi::OsString;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// Maximum number of commands that can write one file at the same time.
@@ -44,6 +44,8 @@ impl StandardOutput {
             );
         }
 
+        make_output_private();
+
         // `Stdout` would split its writes at line feeds.
         let descriptor = io::stdout().as_fd().try_clone_to_owned().map_err(Self::describe)?;
         Ok(StandardOutput(descriptor.into()))
@@ -63,6 +65,33 @@ impl StandardOutput {
 
     fn describe(error: io::Error) -> String {
         format!("cannot write the snapshot to standard output: {error}")
+    }
+}
+
+/// Call this before printing data or credentials. If standard output is a file, the shell has
+/// usually created it readable for everybody.
+pub fn make_output_private() {
+    if let Ok(descriptor) = io::stdout().as_fd().try_clone_to_owned() {
+        make_private(&descriptor.into(), "the file on standard output");
+    }
+}
+
+/// Takes all permissions for a file or directory away from everybody but its owner. A failure is
+/// only reported, because a file system without modes must not prevent a backup.
+pub fn make_private(file: &File, name: impl std::fmt::Display) {
+    let restrict = || {
+        let metadata = file.metadata()?;
+        let is_stored = metadata.is_file() || metadata.is_dir();
+        if !is_stored || metadata.mode() & 0o077 == 0 {
+            return Ok(());
+        }
+        file.set_permissions(Permissions::from_mode(metadata.mode() & 0o7700))
+    };
+
+    if let Err(error) = restrict() {
+        eprintln!(
+            "Warning: other users may be able to read {name}: cannot change its mode: {error}"
+        );
     }
 }
 

@@ -86,7 +86,11 @@ fn text(members: usize, found: &[Finding], notes: &[String]) -> String {
 }
 
 fn write_report(file: &Path, text: &str, survey: &Survey) -> std::io::Result<()> {
-    let mut out = GzEncoder::new(std::fs::File::create(file)?, Compression::default());
+    // The report names the tenants.
+    let report = std::fs::File::create(file)?;
+    crate::output_file::make_private(&report, file.display());
+
+    let mut out = GzEncoder::new(report, Compression::default());
     writeln!(out, "{text}")?;
     for member in &survey.members {
         writeln!(out, "{}", member.json())?;

@@ -15,11 +15,16 @@ use quorate::continuous::{
 };
 use quorate::telemetry::metrics::{Page, Type};
 use quorate_engine::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::SignalKind;
+
+/// Unlike the backup, the metrics file holds no data, and its collector runs as another user.
+const METRICS_MODE: u32 = 0o644;
 
 #[derive(Subcommand)]
 pub enum Backup {
@@ -353,6 +358,7 @@ impl Observer for Output {
         let partial = with_suffix(file, "part");
         // Write and then rename, so that a concurrent scrape never reads a partial file.
         let written = std::fs::write(&partial, metrics(status))
+            .and_then(|()| std::fs::set_permissions(&partial, Permissions::from_mode(METRICS_MODE)))
             .and_then(|()| std::fs::rename(&partial, file));
         if let (false, Err(error)) =
             (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)

@@ -4,15 +4,17 @@
 mod directory;
 
 use crate::client::connection::timeout;
+use crate::output_file::make_private;
 use bytes::Bytes;
 use clap::Args;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, PutPayload};
-use quorate::continuous::{Chunks, Location, Object, ObjectStore, Sink};
+use quorate::continuous::{Chunks, Location, Object, ObjectStore, Sink, is_history_name};
 use quorate_engine::io::{BoxFutureRef, OsDisk};
 use quorate_engine::tls::TlsOptions;
 use ring::rand::{SecureRandom as _, SystemRandom};
+use rustix::fs::Mode;
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -56,7 +58,8 @@ pub struct OpenLocation {
 /// What a command does with a location.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
-    /// Writes a backup. The directory is created if it does not exist.
+    /// Writes a backup. The directory is created if it does not exist, and every file that the
+    /// process creates from then on is private.
     Write,
     /// Lists the contents of the backup. This needs no scratch directory.
     List,
@@ -127,8 +130,11 @@ fn text(error: impl std::fmt::Display) -> String {
 
 fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, String> {
     if matches!(purpose, Purpose::Write) {
-        // Keep the directory private, because a backup holds all of the cluster's secrets.
-        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(text)?;
+        // A backup holds all of the cluster's secrets. `object_store` has no option for the mode of
+        // what it creates, so only the umask can keep that private.
+        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+        std::fs::create_dir_all(directory).map_err(text)?;
+        make_histories_private(directory);
         remove_partial_files(directory);
     } else if !directory
         .metadata()
@@ -182,6 +188,19 @@ fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> 
 fn age(entry: &std::fs::DirEntry) -> Duration {
     let written = entry.metadata().and_then(|meta| meta.modified()).ok();
     written.and_then(|written| written.elapsed().ok()).unwrap_or_default()
+}
+
+/// Closes the histories that were copied here, or written by an earlier release. The location
+/// itself keeps its mode, because it may be a volume that holds other things too.
+fn make_histories_private(directory: &Path) {
+    for entry in entries(directory) {
+        if entry.file_name().to_str().is_some_and(is_history_name)
+            && entry.file_type().is_ok_and(|kind| kind.is_dir())
+            && let Ok(history) = File::open(entry.path())
+        {
+            make_private(&history, entry.path().display());
+        }
+    }
 }
 
 fn remove_partial_files(directory: &Path) {

@@ -12,7 +12,7 @@ use rcgen::{
 };
 use rustls::pki_types::UnixTime;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -30,7 +30,9 @@ pub fn certificate(dir: &Path, hosts: &[String], years: u32) -> Result<(PathBuf,
     }
     let named = |what: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", what.display());
     let text = make(hosts, years).map_err(|error| named(&certificate, &error))?;
-    std::fs::create_dir_all(dir).map_err(|error| named(dir, &error))?;
+    // This may also create the member's data directory.
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|error| named(dir, &error))?;
     for (path, text) in [(&key, text.1), (&certificate, text.0)] {
         let mut options = std::fs::OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path);

@@ -434,6 +434,7 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     let protected = protect(ctl, name, &password).await;
     let endpoints = protected.map_err(|failure| left_unprotected(name, failure))?;
 
+    crate::output_file::make_output_private();
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
         // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the

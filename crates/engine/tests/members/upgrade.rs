@@ -51,7 +51,10 @@ fn a_newer_leader_completes_the_finalization_that_an_older_member_began() {
     assert_eq!(formats(&cluster), [5; 6], "a rollback is still possible");
     finalize(&mut cluster, older).unwrap();
     cluster.run(1_000);
-    assert_eq!((versions(&cluster), formats(&cluster)), (vec![LATEST; 3], vec![LATEST.store_format(); 6]));
+    assert_eq!(
+        (versions(&cluster), formats(&cluster)),
+        (vec![LATEST; 3], vec![LATEST.store_format(); 6])
+    );
 }
 
 #[test]
