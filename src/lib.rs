@@ -11,6 +11,8 @@ mod compat;
 pub mod member;
 #[doc(hidden)]
 pub mod migration;
+#[doc(hidden)]
+pub mod shell;
 pub mod startup;
 pub mod telemetry;
 

@@ -186,7 +186,9 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
         (_, Some(elsewhere)) => wal_elsewhere(found, elsewhere),
         (QuorateWal::Absent, None) => {
             let last = found.last_wal_dir.as_ref().map(|last| last.display());
-            let last = last.map(|last| format!(" (the last start had --wal-dir={last})"));
+            let last = last.map(|last| {
+                format!(" (the last start had --wal-dir={})", crate::shell::word(last))
+            });
             refuse(
                 RefusalKind::WalMissing,
                 format!(
@@ -308,7 +310,7 @@ fn wal_elsewhere<T>(found: &Found, elsewhere: &WalDir) -> Result<T, Refusal> {
 fn use_wal(found: &Found, wal: &WalDir) -> String {
     let flag = match wal.path == found.data_dir.join("member/wal") {
         true => "start without --wal-dir".to_string(),
-        false => format!("start with --wal-dir={}", wal.path.display()),
+        false => format!("start with --wal-dir={}", crate::shell::word(wal.path.display())),
     };
     format!(
         "{flag}. Or, if you want to use {} as the WAL directory, empty it and then move the \

@@ -2,6 +2,7 @@
 //! Each error is one line that gives the remedy, and contains the etcd text that operators search for.
 
 use super::{ClusterOptions, InitialClusterState, Options, StartError, joined};
+use crate::shell;
 use quorate_engine::boot::{BootError, probation};
 use quorate_engine::io::Io;
 use quorate_engine::runtime::startup::{Decision, Refusal, is_at, set_aside, urls_of};
@@ -141,8 +142,9 @@ pub(super) async fn warn_of_differences(io: &Io, config: &ClusterOptions, decisi
         let ours = joined(&config.advertise_peer_urls);
         differences.push(format!(
             "--initial-advertise-peer-urls={ours} (other members still connect to this member at \
-             {}; to switch to the new URLs, run: etcdctl member update {node} --peer-urls={ours})",
-            joined(&urls_of(member))
+             {}; to switch to the new URLs, run: etcdctl member update {node} --peer-urls={})",
+            joined(&urls_of(member)),
+            shell::word(&ours)
         ));
     }
     if !differences.is_empty() {
@@ -162,11 +164,10 @@ fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool)
         "member {node} has already been bootstrapped in the cluster at {}, so its data directory \
          was wiped or replaced: {dir} is not the one registered with the cluster. If its volume \
          is not mounted, mount it. Otherwise remove the member and add it again, by running \
-         `quorate ctl member replace {} --peer-urls={}` against that cluster, and start it with \
+         `quorate ctl member replace {}` against that cluster, and start it with \
          the same flags. {IF_MAJORITY_IS_LOST}",
         peers.join(", ").escape_debug(),
-        config.name,
-        joined(&config.advertise_peer_urls)
+        member_arguments(&config.name, &joined(&config.advertise_peer_urls))
     );
     if has_data {
         text += &format!(
@@ -204,10 +205,10 @@ fn not_added(config: &ClusterOptions, roster: &Roster, has_others: bool) -> Stri
             false => "member count is unequal",
         };
         return invalid(format!(
-            "{count}: the cluster has no member at {}. To add this member, run \"etcdctl member \
-             add {} --peer-urls={}\" first. If it was already added, correct its peer URLs in \
+            "{count}: the cluster has no member at {urls}. To add this member, run \"etcdctl \
+             member add {}\" first. If it was already added, correct its peer URLs in \
              --initial-cluster",
-            urls, config.name, urls
+            member_arguments(&config.name, &urls)
         ));
     }
     if roster.members.len() != config.initial_cluster.len() {
@@ -224,6 +225,15 @@ fn not_added(config: &ClusterOptions, roster: &Roster, has_others: bool) -> Stri
          --initial-cluster, list every member that \"etcdctl member list\" shows",
         urls
     ))
+}
+
+/// Returns the arguments of `member add` and `member replace`.
+fn member_arguments(name: &str, peer_urls: &str) -> String {
+    let flag = format!("--peer-urls={}", shell::word(peer_urls));
+    let operand = shell::operand(name);
+
+    // No flag can follow the `--` that such a name needs.
+    if name.starts_with('-') { format!("{flag} {operand}") } else { format!("{operand} {flag}") }
 }
 
 fn describe_member(member: &Member) -> String {
@@ -310,6 +320,16 @@ mod tests {
             let text = explain(&error);
             assert!(text.contains("docs/recovery/README.md"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_remedy_keeps_a_name_as_text() {
+        let mut options = crate::startup::tests::options(None);
+        options.cluster.name = "a; reboot".into();
+        let text = superseded(&options, NodeId(1), &[], false);
+        assert!(text.contains("member replace 'a; reboot' --peer-urls="), "{text}");
+
+        assert_eq!(member_arguments("-a", "http://a:1"), "--peer-urls=http://a:1 -- -a");
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl<const WHAT: char> Load<WHAT> {
                 let quoted = go_quote::quote(self.prefix.as_bytes());
                 let why = format!(
                     "prefix {quoted} has keys. Delete with 'etcdctl del --prefix {}' first",
-                    self.prefix
+                    quorate::shell::operand(&self.prefix)
                 );
                 Err(Failure::new(INVALID_INPUT, why))
             }

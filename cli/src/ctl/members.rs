@@ -12,6 +12,7 @@ use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::PromoteWhenReadyRequest;
 use quorate::api::proto::quorate::members_client::MembersClient;
+use quorate::shell;
 use tonic::{Code, Status};
 
 #[derive(Subcommand)]
@@ -141,7 +142,7 @@ async fn add(
         [name] => name,
         more => {
             let urls = more.iter().filter(|arg| arg.to_lowercase().starts_with("http"));
-            let hint = |url: &String| format!(", did you mean --peer-urls={url}");
+            let hint = |url: &String| format!(", did you mean --peer-urls={}", shell::word(url));
             let hints: String = urls.map(hint).collect();
             return Err(Failure::usage(format!("too many arguments{hints}")));
         }
@@ -200,9 +201,9 @@ pub(super) fn print_added(
             member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
         };
         let all: Vec<String> = reply.members.iter().flat_map(entry).collect();
-        out.line(format_args!("ETCD_NAME=\"{name}\""));
-        out.line(format_args!("ETCD_INITIAL_CLUSTER=\"{}\"", all.join(",")));
-        out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\""));
+        out.line(format_args!("ETCD_NAME={}", shell::quoted(name)));
+        out.line(format_args!("ETCD_INITIAL_CLUSTER={}", shell::quoted(&all.join(","))));
+        out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", shell::quoted(peer_urls)));
         out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
     };
     ctl.print(&Renderings { json: in_hex(ctl, reply), ..Renderings::of(reply, &simple) })

@@ -128,7 +128,7 @@ fn open_members(
                  omit this member's --data-dir. To restore directly from this member's store \
                  file, without the WAL, run `snapshot restore {} --ignore-wal`",
                 wal.display(),
-                store.display()
+                quorate::shell::word(store.display())
             ),
             error => error.to_string(),
         })

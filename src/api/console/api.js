@@ -157,6 +157,11 @@ export const shownName = (name) =>
 /** @type {(bytes: string) => string} */
 export const shownKey = (bytes) => shownName(shown(bytes));
 
+/** @type {(text: string) => string} Quotes text as one word of a shell command. */
+export const shellWord = (text) => (/^[\w./:@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+/** @type {() => string} The start of a command for the selected keyspace, whose name comes from the page's address. */
+export const ctlCommand = () => (keyspace() ? `quorate ctl --keyspace=${shellWord(keyspace())}` : 'quorate ctl');
+
 // Bytes in the address, after the #.
 export const toHash = (bytes) =>
   bytes.replace(/[^\w.~:/-]/g, (c) => `%${c.charCodeAt(0).toString(16).padStart(2, '0')}`);

@@ -1,7 +1,7 @@
 // Keys as folders, divided at slashes. However many there are, only what is shown is asked for.
 
 import { html, useEffect, useMemo, useRef, useState } from './vendor/preact.js';
-import { after, ask, bytesOf, count, fromText, hex, isText, keyspace, range, shown, shownKey, size, stream, toHash } from './api.js';
+import { after, ask, bytesOf, count, ctlCommand, fromText, hex, isText, range, shellWord, shown, shownKey, size, stream, toHash } from './api.js';
 import { Act, Command } from './parts.js';
 
 const SHOWN = 100;
@@ -144,14 +144,13 @@ function Key({ name, changed, draft, setDraft }) {
     setDraft(null);
   };
   const isOther = draft !== null && (kv?.mod_revision ?? 0) !== base;
-  const quoted = `'${shown(name).replaceAll("'", "'\\''")}'`;
   return html`<section class="card key" ref=${card}><h2>${shownKey(name)}</h2>
     ${kv === null ? html`<p>This key no longer exists.</p>` : html`
       <dl><dt>value size</dt><dd>${size(value.length)}</dd><dt>version</dt><dd>${count(kv.version)}</dd>
         <dt>created</dt><dd>revision ${count(kv.create_revision)}</dd><dt>modified</dt><dd>revision ${count(kv.mod_revision)}</dd>
         ${lease && html`<dt>lease</dt><dd>${hex(kv.lease)}, expires in ${lease.TTL} s (TTL ${lease.grantedTTL} s)</dd>`}</dl>
       ${(draft === null || isOther) && html`<pre class="value ${isText(value) ? '' : 'hex'}">${text}</pre>`}
-      ${value.startsWith('k8s\0') && html`<${Command}>quorate ctl ${keyspace() && `--keyspace=${keyspace()} `}get ${quoted} --as yaml<//>`}`}
+      ${value.startsWith('k8s\0') && html`<${Command}>${ctlCommand()} get --as yaml -- ${shellWord(shownKey(name))}<//>`}`}
     ${draft !== null && html`${isOther && html`<p class="bad">The key changed while you were editing it. Its current state is above, and your edit is below.</p>`}
       <textarea rows="12" value=${draft} onInput=${(e) => setDraft(e.target.value)}></textarea>`}
     <p>${draft !== null

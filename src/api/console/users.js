@@ -1,7 +1,7 @@
 // Who may sign in, and what they may do.
 
 import { html, useEffect, useState } from './vendor/preact.js';
-import { after, ask, keyspace, shown, shownName, user } from './api.js';
+import { after, ask, ctlCommand, shown, shownName, user } from './api.js';
 import { Command } from './parts.js';
 
 const DOES = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
@@ -34,7 +34,7 @@ export function Users({ who }) {
   useEffect(() => (setWhy(''), void look().then(set, (error) => setWhy(error.message))), [who]);
   if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Log in to see your permissions. Listing all users requires the root role.</p></section>`;
   if (!seen) return html`<p>Loading users and roles …</p>`;
-  const ctl = keyspace() ? `quorate ctl --keyspace=${keyspace()}` : 'quorate ctl';
+  const ctl = ctlCommand();
   const may = (role) => (role === 'root' ? 'full access' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${shownName(what(perm))}`).join(', '));
   return html`<section class="card scrolls"><h2>Users</h2>
       <p>${seen.enabled ? 'Authentication is enabled.' : 'Authentication is disabled: any client that can connect has full access. To enable it:'}</p>

@@ -120,10 +120,11 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         }
     };
     for name in keyspaces {
+        let word = crate::shell::word(&name);
         found.add(
             "keyspace-alarm",
             format!("keyspace {name} has an active alarm"),
-            format!("run `quorate ctl --keyspace={name} alarm list` to see the alarm. If it is NOSPACE, {for_nospace}. If it is CORRUPT and names no member: {FENCE}"),
+            format!("run `quorate ctl --keyspace={word} alarm list` to see the alarm. If it is NOSPACE, {for_nospace}. If it is CORRUPT and names no member: {FENCE}"),
         );
     }
 }
@@ -143,7 +144,9 @@ fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
         )
     } else if is_at_quota {
         let raise = match cluster.keyspace {
-            Some(name) => format!("run `quorate ctl keyspace quota {name} SIZE`"),
+            Some(name) => {
+                format!("run `quorate ctl keyspace quota {} SIZE`", crate::shell::word(name))
+            }
             None => "raise --quota-backend-bytes".to_string(),
         };
         let remedy = format!(

@@ -445,7 +445,10 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
              --keyspace-domain). To connect, set the environment variables printed here, and run \
              quorate ctl with the cluster's usual --endpoints"
         ),
-        false => say!("ETCDCTL_ENDPOINTS={}", endpoints.into_iter().collect::<Vec<_>>().join(",")),
+        false => {
+            let words: Vec<String> = endpoints.iter().map(quorate::shell::word).collect();
+            say!("ETCDCTL_ENDPOINTS={}", words.join(","));
+        }
     }
     say!("ETCDCTL_USER={ROOT}");
     say!("ETCDCTL_PASSWORD={password}");
