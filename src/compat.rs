@@ -1652,6 +1652,7 @@ mod wrappers {
             } = old;
             let events = Events { events: old.events.clone(), revision, has_prev_kv, has_leapt };
             let changes = kv::Changes {
+                skipped: Default::default(),
                 events,
                 unreported: None,
                 lease_changes: old.lease_changes.clone(),

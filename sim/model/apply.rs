@@ -98,6 +98,9 @@ impl Write<'_> {
             Command::Load(_) | Command::Migration(_) => {
                 unreachable!("no simulated client loads or migrates a keyspace")
             }
+            Command::SkipRevisions { .. } => {
+                unreachable!("the operator's cluster has its own model")
+            }
             Command::Compressed(_) => unreachable!("the model gets the values as they were sent"),
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|by| by.term != term) {

@@ -361,6 +361,7 @@ fn check_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>, command: &Command) -> Re
             (true, false)
         }
         Command::Load(_) | Command::Migration(_) | Command::Compressed(_) => (true, true),
+        Command::SkipRevisions { .. } => (false, false),
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => (false, false),
     };
     if changes && raised(AlarmKind::Corrupt) {

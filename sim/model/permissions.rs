@@ -137,6 +137,7 @@ impl Users {
             Command::LeaseRevoke { .. }
             | Command::LeaseGrant { .. }
             | Command::LeaseCheckpoint { .. }
+            | Command::SkipRevisions { .. }
             | Command::Load(_)
             | Command::Migration(_)
             | Command::Alarm(_) => Ok(()),

@@ -13,6 +13,11 @@ const NANOS: u64 = 1_000_000_000;
 const WALL_JUMP_INTERVAL: u64 = NANOS / 2;
 const WALL_MS_MAX: u64 = 5 * 3_600 * 1_000;
 
+/// Returns what a wall clock that does not jump shows `now_us` after the start of the simulation.
+pub fn true_wall_ms(now_us: u64) -> u64 {
+    1_700_000_000_000 - WALL_MS_MAX + now_us / 1_000
+}
+
 /// The clock of one process. It may start at an arbitrary value and drift from true time.
 pub struct SimClock {
     wheel: Arc<Wheel>,
@@ -67,7 +72,7 @@ impl Clock for SimClock {
         let now = self.wheel.now();
         let jump =
             self.jumps.map_or(0, |key| seed::at(key, now / WALL_JUMP_INTERVAL) % (2 * WALL_MS_MAX));
-        1_700_000_000_000 - WALL_MS_MAX + jump + now / 1_000_000
+        true_wall_ms(now / 1_000) + jump
     }
     fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         let shown = at.0.saturating_sub(self.offset);

@@ -95,6 +95,7 @@ fn rpc_of(command: &Command) -> Option<&'static str> {
             AuthCommand::RoleRevokePermission { .. } => "/etcdserverpb.Auth/RoleRevokePermission",
         },
         Command::LeaseCheckpoint { .. }
+        | Command::SkipRevisions { .. }
         | Command::Load(_)
         | Command::Migration(_)
         | Command::Compressed(_) => return None,

@@ -319,6 +319,8 @@ pub(super) fn restore_config(
     let rows = members.iter().map(row).collect();
     let mut config = RestoreConfig::new("/data", rows, setup.node, incarnation);
     config.cluster = setup.cluster;
+    // The default skip is proposed by the server's frontend, which only the `servers` tier has.
+    config.skip_revisions = Some(0);
     config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     config
 }

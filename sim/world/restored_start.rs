@@ -112,7 +112,7 @@ pub(crate) impl World {
         for m in 0..self.slots.len() {
             let slot = &self.slots[m];
             let mut config = restore_config(&self.app.plan, &slot.setup, slot.incarnation);
-            config.skip_revisions = skipped;
+            config.skip_revisions = Some(skipped);
             restore_maybe_crashing(&slot.disk, source, &config, draws)?;
             self.report.effects.drain(m, &self.slots[m].disk);
         }

@@ -8,7 +8,7 @@ use super::long_reads::LongReadQueue;
 use super::tokens::Tokens;
 use super::{
     GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, growth, long_commands,
-    long_reads, watches,
+    long_reads, lost_writes, watches,
 };
 use crate::member::observer;
 use crate::telemetry::logger::EventLogger;
@@ -25,7 +25,7 @@ use quorate_kv::mvcc::is_simple_write;
 use quorate_kv::mvcc::{Keyspace, KeyspaceView};
 use quorate_kv::types::keyspace::keyspace_id;
 use quorate_kv::types::{AnyCommand, Entry, EntryKind, GroupId, KeyspaceInfo, limits};
-use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect};
+use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect, Request};
 use quorate_raft::buggify;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -83,6 +83,7 @@ impl KvFrontend {
             shared: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
             was_restored: false,
+            lost_writes: Mutex::default(),
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
             watched: Mutex::default(),
@@ -105,6 +106,14 @@ impl Frontend for KvFrontend {
 
     fn authenticates_clients(shared: &Shared) -> Option<bool> {
         Some(shared.slot(GroupId::ROOT).is_none_or(|root| root.view().auth().is_enabled()))
+    }
+
+    fn command_before_serving(shared: &Shared, group: GroupId) -> Option<Request> {
+        lost_writes::due_skip(shared, group)
+    }
+
+    fn on_command_before_serving(shared: &Shared, group: GroupId) {
+        lost_writes::skipped(shared, group);
     }
 
     fn advice(event: &RepairEvent) -> &'static str {

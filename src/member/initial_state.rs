@@ -133,6 +133,10 @@ impl Hash {
             self.bytes(&key);
             self.bytes(&value);
         }
+
+        if view.awaits_skip() {
+            self.bytes(b"awaits a skip");
+        }
         Ok(())
     }
 }

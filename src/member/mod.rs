@@ -19,6 +19,7 @@ mod leases;
 pub mod logins;
 pub(crate) mod long_commands;
 pub mod long_reads;
+pub mod lost_writes;
 mod metrics;
 mod observer;
 mod proposals;
@@ -94,6 +95,7 @@ pub struct KvFrontend {
     pub eviction_delay_ms: u64,
     /// Whether the cluster began with data.
     was_restored: bool,
+    lost_writes: Mutex<Option<lost_writes::LostWrites>>,
     pub long_reads: LongReadQueue,
     /// Wakes the watch maintenance task. That task sleeps when it has nothing to check: no watch
     /// stream is open, and no streamed response is waiting for a slow client.

@@ -7,6 +7,7 @@
 
 use super::frontend::computing_max;
 use super::handle::RequestLimits;
+use super::lost_writes::{self, LostWrites};
 use super::{KvFrontend, NodeHandle, Observer, initial_state};
 use crate::telemetry::logger::{EventLogger, SlowThresholds};
 use quorate_engine::io::{BoxFutureRef, Clock, Io};
@@ -15,7 +16,7 @@ use quorate_engine::runtime::{OpenError, PeerConfig};
 use quorate_engine::types::version::QUORATE_VERSION;
 use quorate_engine::{boot, runtime};
 use quorate_kv::BootConfig;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 /// The settings for starting a member that are not in `BootConfig`.
@@ -62,6 +63,7 @@ async fn opening(
     let quota_bytes = boot_config.core.quota_bytes;
     let eviction_delay_ms = boot_config.checkpoint.fold_ms;
 
+    lost_writes::skip_if_alone(io, &boot_config).map_err(OpenError::Boot)?;
     let mut member = boot::boot(io.disk.clone(), boot_config).map_err(OpenError::Boot)?;
     tracing::info!(
         "local-member-id" = %node,
@@ -78,10 +80,15 @@ async fn opening(
     member.state.bounds.save_entries = config.checkpoint_entries.max(1);
     member.core.extension.has_reader = true;
 
+    let incarnation = member.state.applier.store().identity().incarnation;
+    let lost_writes = LostWrites::read(&*io.disk, &data_dir, incarnation)
+        .map_err(|error| OpenError::Boot(error.into()))?;
+
     let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
     let frontend = KvFrontend {
         observer: config.observer,
         was_restored: fingerprint.is_some_and(|state| state != initial_state::EMPTY),
+        lost_writes: Mutex::new(Some(lost_writes)),
         eviction_delay_ms,
         computing: Semaphore::new(computing_max(io.tasks.cores())),
         watch_bytes_max: member.core.extension.config.watch_bytes_max.into(),

@@ -253,7 +253,7 @@ impl Comparison {
             let Some(version) = self.theirs.next().transpose().map_err(failed)? else {
                 return Ok(Some(self.missing_count));
             };
-            // A restore with `--bump-revision` leaves a version without a key.
+            // A recovery that skips revisions leaves a version without a key.
             if version.key.is_empty() && version.revision.main > self.known_revision {
                 return Err(restored(format!("it skips to revision {}", version.revision.main)));
             }

@@ -10,18 +10,18 @@ use super::{
 use crate::member::NodeHandle;
 use crate::member::following::SourceState;
 use quorate_engine::io::{biased_select, until};
+use quorate_engine::types::version::ClusterVersion;
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::link::{Link, Presence};
 use quorate_etcd_api::proto::quorate::{MigrationPromoteRequest, MigrationStatus};
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::migration::{Guard, Migration, Stage, Step};
+use quorate_kv::types::skipped::skip_target;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
-/// The revisions that a promotion skips by default, as etcd's documentation suggests for a restore.
-const BUMP_REVISION: i64 = 1_000_000_000;
 const BUMP_REVISION_MAX: i64 = 1 << 50;
 /// If comparing the data takes longer, a switch looks for other clients again. It does so only
 /// once.
@@ -234,11 +234,9 @@ pub(crate) async fn promote(
     request: &MigrationPromoteRequest,
     is_forced: bool,
 ) -> Result<(), Status> {
-    let skip_revisions = match request.bump_revision {
-        0 => BUMP_REVISION,
-        bump @ 1..=BUMP_REVISION_MAX => bump,
-        _ => return Err(Status::invalid_argument("quorate: the revision bump must be 1 to 2^50")),
-    };
+    if !(0..=BUMP_REVISION_MAX).contains(&request.bump_revision) {
+        return Err(Status::invalid_argument("quorate: the revision bump must be 1 to 2^50"));
+    }
 
     let migration = current(node).await?;
     if migration.stage.has_taken_over() {
@@ -272,7 +270,15 @@ pub(crate) async fn promote(
     }
 
     enable_guard(node, &migration).await?;
-    node.propose_step(migration.id, Step::Promote { revision, skip_revisions }).await?;
+    let target = skip_target(revision, node.wall_ms(), u64::from_le_bytes(node.random_bytes()));
+    let step = match request.bump_revision {
+        0 if node.cluster_state().version >= ClusterVersion::V6 => {
+            Step::PromoteTo { revision, target }
+        }
+        0 => Step::Promote { revision, skip_revisions: target - revision },
+        skip_revisions => Step::Promote { revision, skip_revisions },
+    };
+    node.propose_step(migration.id, step).await?;
     tracing::warn!(keyspace = report::name(node), revision, "took over from a lost source");
     Ok(())
 }

@@ -6,6 +6,7 @@
 //! and the member starts normally. It is also ignored if this member is already the only one.
 
 use super::StartError;
+use crate::member::lost_writes::LostWrites;
 use quorate_engine::boot;
 use quorate_engine::boot::BootError;
 use quorate_engine::boot::force_new_cluster;
@@ -14,7 +15,7 @@ use quorate_engine::io::{Io, OverlayDisk, TaskKind};
 use quorate_engine::transport::roster;
 use quorate_engine::types::url::Url;
 use quorate_kv::BootConfig;
-use quorate_kv::types::{ClusterId, Member};
+use quorate_kv::types::{ClusterId, GroupId, Member};
 use quorate_raft::probes::probe;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,6 +67,12 @@ pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), Start
             node: identity.node,
         }));
     }
+
+    let groups = replayed.catalogue.groups.keys().copied().chain([GroupId::ROOT]);
+    LostWrites::read(&*io.disk, &config.data_dir, identity.incarnation)
+        .and_then(|mut lost| lost.add(&*io.disk, groups))
+        .map_err(|error| failed(error.into()))?;
+
     force_new_cluster::stand_alone_reporting(
         io.disk.clone(),
         config.clone(),

@@ -56,7 +56,10 @@ fn convert(
     let (disk, data_dir) = (&io.disk, &options.boot.data_dir);
     let converting = data_dir.join(CONVERTING);
     let incarnation = Incarnation(io.entropy.u64() | 1);
+    let skip_revisions = if etcd.would_reuse_revisions()? { None } else { Some(0) };
     let mut config = RestoreConfig::new(data_dir, etcd.members, etcd.node, incarnation);
+    config.skip_revisions = skip_revisions;
+    config.wall_ms = io.clock.wall_ms();
     config.cluster = etcd.cluster;
     config.wal_dir = options.boot.wal_dir.clone();
     (config.wal, config.store) = (options.boot.wal, options.boot.store);

@@ -60,6 +60,7 @@ mod request_metadata;
 mod rights;
 mod runbook;
 mod semantics;
+mod skipped_revisions;
 mod slow_readers;
 mod slow_surroundings;
 mod source_rules;

@@ -259,7 +259,9 @@ fn a_compaction_is_caught_up_with_and_a_recreated_source_is_reported() {
     old.kill();
     ctl(new, "migrate promote --source-lost").fails("--last-revision=8");
     ok(new, "migrate promote --source-lost --last-revision=8");
-    assert!(ok(new, "put own write -w json").contains("\"revision\":1000000009"));
+    ok(new, "put own write");
+    ctl(new, "get own --rev=9").fails("compacted");
+    assert_eq!(ok(new, &format!("{all} --rev=8")), expected);
 }
 
 #[requires(quorate, etcd)]

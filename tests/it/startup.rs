@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn text(path: &Path) -> &str {
+pub fn text(path: &Path) -> &str {
     path.to_str().expect("our own path")
 }
 
@@ -21,7 +21,7 @@ fn flag<'a>(member: &'a Member, name: &str) -> &'a str {
 }
 
 /// Runs `snapshot restore` of `tool` with the member's flags, in the member's working directory.
-fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
+pub fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
     let mut command = Command::new(tool);
     command.current_dir(member.log.parent().expect("a directory"));
     command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file).args(extra);

@@ -244,7 +244,7 @@ fn skipped_revisions_count_as_compacted() {
     let id = old.ids()[0];
     let rows = new_rows(1);
     let mut config = restore_config(&rows, 0, 1);
-    config.skip_revisions = 1_000;
+    config.skip_revisions = Some(1_000);
     let disk = MemDisk::new(9);
     let mut source = opened(&snapshot(&old, id)).unwrap();
     let done = restore(&dyn_disk(&disk), &mut source, &config).unwrap();

@@ -19,6 +19,8 @@ pub fn restore_config(rows: &[Row], at: usize, seed: u64) -> RestoreConfig {
     let mut config =
         RestoreConfig::new("/data", rows.to_vec(), rows[at].id, Incarnation(0x5000 + seed));
     config.wal.segment_bytes = 256 << 10;
+    // The default skip is proposed by the server's frontend, which these members lack.
+    config.skip_revisions = Some(0);
     config
 }
 

@@ -67,10 +67,11 @@ pub enum Migrate {
         /// default keyspace
         #[arg(long, requires = "source_lost", value_name = "REVISION")]
         last_revision: Option<i64>,
-        /// The number of revisions to skip. It must exceed the number that is lost
+        /// Skip exactly this many revisions, and compact the history. By default, the keyspace skips all
+        /// that the source may have used
         #[arg(long, requires = "source_lost", value_name = "COUNT")]
-        #[arg(default_value_t = 1_000_000_000, value_parser = clap::value_parser!(i64).range(1..))]
-        bump_revision: i64,
+        #[arg(value_parser = clap::value_parser!(i64).range(1..))]
+        bump_revision: Option<i64>,
         /// Take over even if it cannot be determined whether the source is running, as when a proxy
         /// or DNS fails. A source that answers is still refused
         #[arg(long, requires = "source_lost")]
@@ -453,6 +454,7 @@ impl Migrate {
             }
             &Migrate::Promote { ref switch, last_revision, bump_revision, force, .. } => {
                 let own = cluster.step(&keyspace, Step::Status).await?;
+                let bump_revision = bump_revision.unwrap_or(0);
                 let promote = |last_revision| Step::Promote { last_revision, bump_revision, force };
                 // Let the server refuse a wrong revision before any other keyspace is promoted.
                 if last_revision != Some(own.revision) {

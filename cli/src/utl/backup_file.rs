@@ -54,14 +54,10 @@ impl WalFlags {
     }
 }
 
-/// Returns a description of the backup file that has just been restored. `skipped` is the value of
-/// `--bump-revision`. The revisions in `report` include that bump, so it is subtracted to show the
-/// backup's original revisions.
-pub fn describe_restored(file: &Path, report: &RestoreReport, skipped: i64) -> String {
-    let mut keyspaces = report.keyspaces.clone();
-    keyspaces.iter_mut().for_each(|keyspace| keyspace.revision -= skipped);
+/// Returns a description of the backup file that has just been restored.
+pub fn describe_restored(file: &Path, report: &RestoreReport) -> String {
     let replayed = report.replayed.as_ref().map(|(dir, entries)| (dir.as_path(), *entries));
-    state(file, &keyspaces, report.timestamp, replayed)
+    state(file, &report.keyspaces, report.timestamp, replayed)
         + &warnings(&report.warnings, &report.missing)
 }
 

@@ -7,8 +7,8 @@ use clap::Args;
 use quorate::backup::Image;
 use quorate::kv::BootConfig;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::member::lost_writes::{DiscardError, discard_damaged_entries};
 use quorate::member::restore::{AtDamagedEntry, RestoreSource as _, SalvagePaths, salvage_all};
-use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::boot::{self, Bootstrap};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::Disk;
@@ -135,8 +135,13 @@ impl Discard {
         let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
         let mut config = BootConfig::new(data_dir, core, Bootstrap::Never);
         config.wal_dir = wal_dir.clone();
-        let discarded = discard_damaged_entries(disk, &config, !self.accept_data_loss)
-            .map_err(|error| quorate::startup::explain(&error))?;
+        let discarded =
+            discard_damaged_entries(disk, &config, !self.accept_data_loss).map_err(|error| {
+                match error {
+                    DiscardError::Boot(error) => quorate::startup::explain(&error),
+                    DiscardError::CannotSkip => error.to_string(),
+                }
+            })?;
         if discarded.is_empty() {
             return Ok(Exit::print(
                 "nothing to discard: the Raft log entries that the member needs are intact\n",

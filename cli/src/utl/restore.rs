@@ -65,9 +65,9 @@ pub struct Restore {
     hold_cluster_version: bool,
     #[command(flatten)]
     source_wal: WalFlags,
-    /// Add this number to the restored revision, so that clients never see the revision go backwards. Requires --mark-compacted
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
-    bump_revision: i64,
+    /// Skip exactly this many revisions; requires --mark-compacted unless it is 0. By default, the new cluster skips every revision that writes after the backup may have used. Pass 0 only if the backup has every write of a stopped cluster
+    #[arg(long, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
+    bump_revision: Option<i64>,
     /// Mark all earlier revisions as compacted, which forces watching clients to reload their
     /// data. Requires --bump-revision
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -90,7 +90,7 @@ fn hash_in_background(sum: Checksum) -> Box<dyn FnOnce() -> Result<(), RestoreEr
 
 impl Restore {
     pub fn run(&self) -> Result<Exit, String> {
-        if self.mark_compacted != (self.bump_revision > 0) {
+        if self.mark_compacted != self.bump_revision.is_some_and(|count| count > 0) {
             return Ok(Exit::fail(
                 128,
                 "Error: --mark-compacted required if --bump-revision > 0, and --bump-revision \
@@ -128,11 +128,12 @@ impl Restore {
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
         wanted.wal_dir = config.wal_dir.clone();
         wanted.skip_revisions = self.bump_revision;
+        wanted.wall_ms = io.clock.wall_ms();
         let (done, state) = if is_location(&self.file) {
             self.restore_continuous(&disk, &runtime, &wanted)?
         } else {
             let done = self.restore_file(&disk, &wanted)?;
-            eprint!("{}", describe_restored(&self.file, &done, wanted.skip_revisions));
+            eprint!("{}", describe_restored(&self.file, &done));
             (done, String::new())
         };
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
@@ -149,7 +150,7 @@ impl Restore {
             .expect("writing to a String cannot fail");
         }
         let (file, directory) = (self.file.display(), config.data_dir.display());
-        let revision = done.keyspaces[0].revision;
+        let revision = done.keyspaces[0].revision + self.bump_revision.unwrap_or(0);
         writeln!(text, "restored snapshot {file} into {directory}: revision {revision}")
             .expect("writing to a String cannot fail");
         Ok(Exit::print(text))

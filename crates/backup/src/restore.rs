@@ -1,7 +1,7 @@
 //! Creates a data directory, with a new cluster ID, from the state of another cluster.
 //!
 //! All keys, revisions, leases and alarms are preserved, as is any unfinished compaction, and
-//! revisions continue from the last one. The membership is not preserved: the configured members
+//! revisions continue after a skip (`skip`). The membership is not preserved: the configured members
 //! replace all others, removed IDs are forgotten, and every group's Raft log restarts at its
 //! initial index. Each member of the new cluster must be restored from the same source with the
 //! same member list, because the Raft logs of all members must start from the same state.
@@ -41,13 +41,14 @@
 
 mod salvage;
 mod salvaged_wal;
+mod skip;
 mod store;
 
 pub use salvage::{AtDamagedEntry, Missing, SalvagePaths, salvage, salvage_all};
 pub use store::{StoreSource, WalSource};
 
 use quorate_engine::boot::restore::{Destination, Refusal};
-use quorate_engine::boot::{init_store, init_wal};
+use quorate_engine::boot::{init_store_at, init_wal};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
@@ -84,10 +85,12 @@ pub struct RestoreConfig {
     pub node: NodeId,
     /// The random ID of the new data directory. Every directory and every attempt needs a new one.
     pub incarnation: Incarnation,
-    /// Number of revisions to skip after the newest one (`--bump-revision`). The history is then
-    /// marked as compacted. This forces clients that have seen revisions newer than the backup to
-    /// reload their data, and keeps revisions from being reused.
-    pub skip_revisions: i64,
+    /// By default, the new cluster skips every revision that writes after the backup may have used.
+    /// With a number (`--bump-revision`), it skips that many and compacts the history. 0 is for a source
+    /// that has all writes of a stopped cluster.
+    pub skip_revisions: Option<i64>,
+    /// The wall-clock time, or 0 if it is unknown. Only a restore for a cluster version below 6 uses it.
+    pub wall_ms: u64,
     pub wal: WalOptions,
     pub store: StoreOptions,
 }
@@ -107,7 +110,8 @@ impl RestoreConfig {
             members,
             node,
             incarnation,
-            skip_revisions: 0,
+            skip_revisions: None,
+            wall_ms: 0,
             wal: WalOptions::default(),
             store: StoreOptions::default(),
         }
@@ -248,7 +252,7 @@ pub trait RestoreSource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     pub cluster: ClusterId,
-    /// The revision from which each group continues.
+    /// The newest revision of each group in the source.
     pub revisions: Vec<(GroupId, i64)>,
 }
 
@@ -314,18 +318,22 @@ fn build(
                 .into(),
         ));
     }
+
+    let (listed, replicas) = (source.listed()?, source.replicas()?);
+    let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
     for keyspace in &mut keyspaces {
         keyspace.rebase(initial.0, initial.1)?;
-        if config.skip_revisions > 0 {
-            probe("restore/revisions-skipped");
-            keyspace.skip_revisions(config.skip_revisions)?;
-        }
+        let info = listed.get(&keyspace.group());
+        skip::skip_lost_revisions(keyspace, info, version, config)?;
     }
+
+    // The skip must not wait for a finalization, which needs every member.
+    let awaits_skip = keyspaces.iter().any(Keyspace::awaits_skip);
+    let first_version = if awaits_skip { version } else { ClusterVersion::V1 };
     let mut keyspaces: Vec<_> =
         keyspaces.into_iter().map(|keyspace| (keyspace.group(), keyspace)).collect();
-    let (listed, replicas) = (source.listed()?, source.replicas()?);
-    init_store(&store, &mut keyspaces, initial, config.members.clone(), &listed, &replicas)?;
-    let revisions: Vec<_> = keyspaces.iter().map(|(group, it)| (*group, it.revision())).collect();
+    let members = config.members.clone();
+    init_store_at(first_version, &store, &mut keyspaces, initial, members, &listed, &replicas)?;
     drop((keyspaces, store));
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), wal_path, identity, config.wal)?;

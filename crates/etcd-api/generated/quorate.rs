@@ -844,7 +844,7 @@ pub struct MigrationPromoteRequest {
     /// The keyspace's revision. The call is refused if it differs. The source's later revisions are lost.
     #[prost(int64, tag = "2")]
     pub last_revision: i64,
-    /// The number of revisions to skip. It must exceed the number that is lost. 0 means 1,000,000,000.
+    /// The number of revisions to skip, which also compacts the history. 0 skips all that the source may have used.
     #[prost(int64, tag = "3")]
     pub bump_revision: i64,
 }

@@ -98,7 +98,7 @@ fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<Ap
 /// Returns whether the command belongs to a restore or a migration, which clients of the default
 /// keyspace begin.
 fn is_administrative(command: &Command) -> bool {
-    matches!(command, Command::Load(_) | Command::Migration(_))
+    matches!(command, Command::Load(_) | Command::Migration(_) | Command::SkipRevisions { .. })
 }
 
 fn adds_users_or_roles(command: &Command) -> bool {
@@ -126,6 +126,7 @@ pub fn changes_data(command: &Command) -> bool {
         Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
         Command::Migration(command) => command.step.changes_data(),
         Command::Compressed(write) => changes_data(write),
+        Command::SkipRevisions { .. } => false,
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
     }
 }

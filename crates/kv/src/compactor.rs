@@ -8,6 +8,7 @@
 
 use super::types::auth::{Caller, ROOT};
 use super::types::command::CompactRequest;
+use super::types::skipped::SkippedRevisions;
 use super::types::{Command, GroupId, Phase};
 use super::{Core, Effect, KvEffect, Request};
 use quorate_raft::buggify;
@@ -30,6 +31,8 @@ const COUNT_INTERVAL_MS: u64 = 300_000;
 #[derive(Clone, Debug)]
 pub struct Compactor {
     pub retention: Retention,
+    /// These do not count as retained revisions.
+    skipped: SkippedRevisions,
     /// Pairs of (time in ms, latest revision at that time), oldest first. At most one pair is older
     /// than the retention period.
     samples: VecDeque<(u64, i64)>,
@@ -42,7 +45,13 @@ pub struct Compactor {
 impl Compactor {
     /// Creates a compactor that has not observed any revisions yet.
     pub fn new(retention: Retention) -> Compactor {
-        Compactor { retention, samples: VecDeque::new(), since_ms: None, running: None }
+        Compactor {
+            retention,
+            skipped: SkippedRevisions::default(),
+            samples: VecDeque::new(),
+            since_ms: None,
+            running: None,
+        }
     }
 
     fn interval_ms(&self) -> u64 {
@@ -77,7 +86,7 @@ impl Compactor {
                 }
                 self.samples.front().filter(|(at, _)| old(*at)).map(|(_, revision)| *revision)
             }
-            Retention::Revisions(count) => Some(revision.saturating_sub(count)),
+            Retention::Revisions(count) => Some(self.skipped.count_back(revision, count)),
         };
         if !leads {
             self.running = None;
@@ -99,7 +108,9 @@ impl Compactor {
     pub fn has_work(&self, revision: i64, compacted: i64) -> bool {
         match self.retention {
             Retention::Time { .. } => revision > compacted.max(1),
-            Retention::Revisions(count) => revision.saturating_sub(count) > compacted.max(1),
+            Retention::Revisions(count) => {
+                self.skipped.count_back(revision, count) > compacted.max(1)
+            }
         }
     }
 
@@ -131,6 +142,7 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     // When the retention changes, update the compactor instead of replacing it. It keeps its
     // revision samples, so a shorter retention can take effect without collecting new ones.
     compactor.retention = retention;
+    compactor.skipped = state.skipped.clone();
     let Some(progress) = compactor.poll(now, state.revision, state.compacted, leads) else {
         return;
     };
@@ -182,6 +194,17 @@ mod tests {
         let at = |n: u64| (n * COUNT_INTERVAL_MS, (n * COUNT_INTERVAL_MS) as i64 - 1_000);
         assert_eq!(all, [at(1), at(2), at(3)]);
         assert_eq!(compactions(Retention::Revisions(i64::MAX), COUNT_INTERVAL_MS * 2, 500), []);
+    }
+
+    #[test]
+    fn by_count_skipped_revisions_take_no_place() {
+        let mut compactor = Compactor::new(Retention::Revisions(10));
+        compactor.skipped = std::iter::once(21..1_000).collect();
+
+        assert_eq!(compactor.poll(0, 1_002, -1, true), None);
+        let due = compactor.poll(COUNT_INTERVAL_MS, 1_002, -1, true);
+        assert_eq!(due.map(|progress| progress.revision), Some(13));
+        assert!(!compactor.has_work(1_002, 13));
     }
 
     #[test]

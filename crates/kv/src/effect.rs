@@ -5,6 +5,7 @@ use super::mvcc::LeaseChange;
 use super::retention::Progress;
 use super::types::auth::TokenChange;
 use super::types::reply::Event;
+use super::types::skipped::SkippedRevisions;
 use super::types::{GroupId, KeyRange, LogIndex};
 
 /// The watch events of one applied batch.
@@ -36,6 +37,7 @@ pub struct Changes {
     /// The keyspace's revision and compacted revision after the batch.
     pub revision: i64,
     pub compact_revision: i64,
+    pub skipped: SkippedRevisions,
     /// Whether an alarm was raised or disarmed.
     pub alarms_changed: bool,
 }

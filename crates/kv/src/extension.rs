@@ -8,6 +8,7 @@ use super::mvcc::{Compressor, Deletion, Keyspace, is_simple_write};
 use super::request::Unproposed;
 use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
+use super::types::skipped::SkippedRevisions;
 use super::types::{Command, GroupId, LogIndex, NodeId};
 use super::{Changes, Core, Effect, KvEffect, Request, admission, compactor, deletions, leases};
 use crate::types::limits;
@@ -61,12 +62,19 @@ pub struct KvGroup {
     /// revision.
     pub(super) revision: i64,
     pub(super) compacted: i64,
+    pub(super) skipped: SkippedRevisions,
     pub(super) compactor: Option<Compactor>,
 }
 
 impl Default for KvGroup {
     fn default() -> KvGroup {
-        KvGroup { leases: GroupLeases::default(), revision: 0, compacted: -1, compactor: None }
+        KvGroup {
+            leases: GroupLeases::default(),
+            revision: 0,
+            compacted: -1,
+            skipped: SkippedRevisions::default(),
+            compactor: None,
+        }
     }
 }
 
@@ -77,6 +85,7 @@ pub struct EvictedKvGroup {
     timers_start_at: Option<LogIndex>,
     revision: i64,
     compacted: i64,
+    skipped: SkippedRevisions,
     compactor: Option<Box<Compactor>>,
 }
 
@@ -163,6 +172,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             timers_start_at: group.leases.timers_start_at(),
             revision: group.revision,
             compacted: group.compacted,
+            skipped: group.skipped.clone(),
             compactor: group.compactor.clone().map(Box::new),
         })
     }
@@ -172,6 +182,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             leases: GroupLeases::empty(evicted.timers_start_at, is_leader),
             revision: evicted.revision,
             compacted: evicted.compacted,
+            skipped: evicted.skipped.clone(),
             compactor: evicted.compactor.as_deref().cloned(),
         }
     }
@@ -245,6 +256,7 @@ impl CoreHooks<Keyspace> for KvExtension {
         let now = core.now_ms();
         let state = &mut core.group_mut(group).extension;
         (state.revision, state.compacted) = (changes.revision, changes.compact_revision);
+        state.skipped = changes.skipped;
         let has_lease_changes = !changes.lease_changes.is_empty();
         state.leases.apply(changes.lease_changes, is_snapshot, now);
         if let Some(done) =

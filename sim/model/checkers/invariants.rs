@@ -107,6 +107,7 @@ quorate_dst::rules! {
     "restored-content": "a restored member has exactly the data that was committed at its revision",
     "restore-no-service": "a restored cluster elects a leader and serves requests",
     "operator-state": "a start or a restore yields exactly the state that it reports, including every keyspace that it does not report as missing",
+    "revision-reused": "no revision has two contents across a recovery: after a restore or a forced cluster, no write gets a revision that an acknowledged write of the keyspace has had",
     "operator-refused": "a valid data directory, a valid backup file, a point in time that the backup covers, or a snapshot of a surviving replica is never refused",
     "mistake-accepted": "a start or a restore that is documented to be refused is refused, with its cause",
     "backup-coverage": "a continuous backup covers every time at which it ran undisturbed, up to its lag, and keeps that time for the retention period",

@@ -35,7 +35,7 @@ async fn write_steadily(
 ) -> Checked {
     let world = &client.world;
     let history = lock(&histories).len() - 1;
-    let Keyspace { name, replicas, .. } = lock(&histories)[history].keyspaces[index].clone();
+    let Keyspace { name, replicas, used, .. } = lock(&histories)[history].keyspaces[index].clone();
     let pause_us_max = [150 * MS, 600 * MS, 3_000 * MS][client.draw(3) as usize];
     loop {
         world.sleep_us(client.draw(pause_us_max)).await;
@@ -59,8 +59,9 @@ async fn write_steadily(
         let (revision, host) = client.retry_anywhere("write", write).await;
         lock(&histories)[history].keyspaces[index].writes[number].1.acked_us =
             Some(world.recorder.now_us());
+        used.add(&name, revision, &value)?;
         ensure!(
-            revision == number as i64 + 2,
+            revision == lock(&histories)[history].keyspaces[index].revision_after(number) + 1,
             "operator-state",
             "write {number} to {name} was acknowledged at the wrong revision {revision} by member \
              {host}"
@@ -206,8 +207,10 @@ impl Operator {
     }
 
     pub(super) async fn compact_keyspace(&mut self, index: usize) {
-        let Keyspace { name, writes, .. } = self.with_history(|it| it.keyspaces[index].clone());
-        let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
+        let keyspace = self.with_history(|it| it.keyspaces[index].clone());
+        let acked = keyspace.writes.iter().filter(|(_, span)| span.acked_us.is_some()).count();
+        let revision = keyspace.revision_after(acked);
+        let name = keyspace.name;
         self.with_history(|history| {
             let compacted = &mut history.keyspaces[index].compacted;
             *compacted = revision.max(*compacted);

@@ -22,6 +22,7 @@ mod model;
 mod reach;
 mod refusals;
 mod restore;
+mod revisions;
 mod survivor;
 mod takeover;
 mod upgrade;
@@ -156,6 +157,7 @@ pub fn self_check() {
     continuous::self_check();
     model::self_check();
     refusals::self_check();
+    revisions::self_check();
 }
 
 struct Operator {
@@ -168,6 +170,8 @@ struct Operator {
     writers: BTreeMap<usize, keyspaces::Writer>,
     files: Vec<files::SavedFile>,
     removed: Option<survivor::RemovedMember>,
+    /// Whether snapshots are restored with `--hold-cluster-version`.
+    holds_restores: bool,
     backup: continuous::Backup,
     exposure: Arc<Exposure>,
 }
@@ -185,6 +189,7 @@ pub async fn run(world: Arc<World>) -> Checked {
         writers: BTreeMap::new(),
         files: Vec::new(),
         removed: None,
+        holds_restores: false,
     };
     let cluster = world.clone();
     let nemesis = tasks::spawn(async move {
@@ -318,6 +323,10 @@ impl Operator {
         for host in self.world.hosts() {
             let from_us = self.now_us();
             let observed = self.client.observe(host).await;
+            if self.with_history(|history| std::mem::take(&mut history.may_have_skipped)) {
+                self.with_history(|history| history.note_skips(step, &observed))?;
+            }
+
             let window = Window { from_us, to_us: self.now_us() };
             let histories = lock(&self.histories);
             let running = &histories[histories.len() - 1..];

@@ -5,6 +5,7 @@
 //! every revision is known. No value is written twice. A restore that mixes data from two clusters
 //! therefore matches no revision of either, and is detected.
 
+use super::revisions::UsedRevisions;
 use crate::checkers::invariants::control::control;
 use bytes::Bytes;
 use quorate::backup::RestoreReport;
@@ -97,6 +98,9 @@ pub struct Keyspace {
     /// Each write's value, and when it was sent and acknowledged. The first write creates revision
     /// 2.
     pub writes: Vec<(Bytes, Span)>,
+    /// For each recovery, the number of writes that it kept, and the revision to which it skipped.
+    pub skips: Vec<(usize, i64)>,
+    pub used: UsedRevisions,
 }
 
 /// Returns the keys that a keyspace's `number`-th write changes, as (key to put, key to delete if
@@ -118,7 +122,21 @@ impl Keyspace {
             limited: None,
             compacted: 0,
             writes: Vec::new(),
+            skips: Vec::new(),
+            used: UsedRevisions::default(),
         }
+    }
+
+    /// Returns the revision that the keyspace has just before its write number `writes`.
+    pub fn revision_after(&self, writes: usize) -> i64 {
+        let (kept, target) = self.skips.iter().rfind(|it| it.0 <= writes).unwrap_or(&(0, 1));
+        target + (writes - kept) as i64
+    }
+
+    /// Returns the number of writes up to `revision`. It is too high for a skipped revision.
+    pub fn writes_at(&self, revision: i64) -> usize {
+        let (kept, target) = self.skips.iter().rfind(|it| it.1 <= revision).unwrap_or(&(0, 1));
+        kept + (revision - target) as usize
     }
 
     fn rows(&self, writes: usize) -> Vec<Row> {
@@ -126,7 +144,8 @@ impl Keyspace {
         for (number, (value, _)) in self.writes[..writes].iter().enumerate() {
             let (put, deleted) = keys_of(number);
             for key in [put, COUNT.into()] {
-                rows.insert(key.clone(), (key, value.clone(), number as i64 + 2, lease_of(number)));
+                let revision = self.revision_after(number) + 1;
+                rows.insert(key.clone(), (key, value.clone(), revision, lease_of(number)));
             }
             deleted.and_then(|key| rows.remove(&key));
         }
@@ -148,12 +167,12 @@ impl Keyspace {
             self.writes.iter().take_while(|(_, span)| holds(span, window)).count()
         };
         let (least, most) = (count(Span::is_certain), count(Span::is_possible));
-        let writes = observed.revision as usize - 1;
+        let writes = self.writes_at(observed.revision);
         if !(least..=most).contains(&writes) {
             return Err(format!(
                 "the keyspace's revision was between {} and {} at that time",
-                least + 1,
-                most + 1
+                self.revision_after(least),
+                self.revision_after(most)
             ));
         }
         if observed.rows != self.rows(writes) {
@@ -182,7 +201,9 @@ impl Keyspace {
         if let Some(lease) = leases.find(|it| observed.leases.get(it) != Some(&ttl_of(*it))) {
             return Err(format!("lease {lease} had a TTL of {} s", ttl_of(lease)));
         }
-        if observed.compacted > Some(self.compacted) {
+        // Below cluster version 6, a recovery compacts the history.
+        let is_skip = self.skips.iter().any(|skip| Some(skip.1) == observed.compacted);
+        if observed.compacted > Some(self.compacted) && !is_skip {
             return Err(format!(
                 "the history was compacted at most at revision {}",
                 self.compacted
@@ -196,6 +217,8 @@ impl Keyspace {
             limited: observed.keys_max.map(|_| Span::INITIAL),
             compacted: self.compacted,
             writes: self.writes[..writes].iter().map(initial).collect(),
+            skips: self.skips.iter().copied().filter(|it| it.1 <= observed.revision).collect(),
+            used: self.used.clone(),
             ..Keyspace::new(&self.name, Span::INITIAL)
         })
     }
@@ -208,6 +231,8 @@ pub struct History {
     pub began_us: u64,
     pub ended_us: Option<u64>,
     pub keyspaces: Vec<Keyspace>,
+    /// Whether no client has read the cluster since its recovery, so that its skips are unknown.
+    pub may_have_skipped: bool,
 }
 
 impl History {
@@ -304,7 +329,12 @@ pub fn self_check() {
         leases: [(1, ttl_of(1))].into(),
         compacted: None,
     };
-    let history = [History { began_us: 0, ended_us: None, keyspaces: vec![keyspace.clone()] }];
+    let history = [History {
+        began_us: 0,
+        ended_us: None,
+        keyspaces: vec![keyspace.clone()],
+        may_have_skipped: false,
+    }];
     let check = |observed: &[Observed]| -> Checked {
         let window = Window { from_us: 25, to_us: 30 };
         check_state("a restore", &history, window, observed, &[]).map(drop)

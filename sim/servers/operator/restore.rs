@@ -6,6 +6,7 @@ use super::refusals::{Files, is_unchanged, is_usable};
 use super::{Operator, WAL_DIR, client, etcd_tool, upgrade};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
+use crate::servers::clock::true_wall_ms;
 use crate::servers::net::address;
 use quorate::backup;
 use quorate::backup::RestoreOptions;
@@ -67,6 +68,18 @@ pub(super) fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied()).map(observe).collect()
 }
 
+/// Like `observe_store`, but undoes the skip that a restore for an older cluster version makes at once.
+pub(super) fn observe_source(disk: &MemDisk, restored: &Restored) -> Vec<Observed> {
+    let mut observed = observe_store(disk);
+    for (found, reported) in observed.iter_mut().zip(&restored.report.keyspaces) {
+        if found.revision > reported.revision && found.compacted == Some(found.revision) {
+            found.revision = reported.revision;
+            found.compacted = None;
+        }
+    }
+    observed
+}
+
 impl Operator {
     pub(super) fn restore_config(&self, host: usize, wal_dir: Option<&str>) -> RestoreConfig {
         let token = self.world.with(host, |machine| machine.flags["initial-cluster-token"].clone());
@@ -79,6 +92,7 @@ impl Operator {
         let incarnation = Incarnation(self.client.draw(u64::MAX) | 1);
         let mut config = RestoreConfig::new("/data", members, member(host).id, incarnation);
         config.wal_dir = wal_dir.map(PathBuf::from);
+        config.wall_ms = true_wall_ms(self.now_us());
         config.wal.segment_bytes = self.world.plan.segment_bytes;
         config
     }
@@ -93,9 +107,8 @@ impl Operator {
         let what = format!("a restore from {:?}", file.kind);
         file.contents.iter().for_each(|(path, contents)| put_file(disk, path, contents));
         let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
-        // Members must accept each other whichever format each was restored in.
         let is_store = matches!(file.kind, Kind::StoreCopy | Kind::DirectoryCopy);
-        let hold_cluster_version = !is_store && self.chance(4);
+        let hold_cluster_version = !is_store && self.holds_restores;
         let restore = |allow_incomplete| {
             let options = RestoreOptions {
                 skip_hash_check: is_store,
@@ -157,8 +170,9 @@ impl Operator {
             Source::File(file) => self.restore_file(file, disk, config)?,
             Source::Continuous(point) => self.backup.restore(point, disk, config).await?,
         };
-        let Some(Restored { what, window, report }) = restored else { return Ok(None) };
-        let observed = observe_store(disk);
+        let Some(restored) = restored else { return Ok(None) };
+        let observed = observe_source(disk, &restored);
+        let Restored { what, window, report } = restored;
         let found: Vec<i64> = observed.iter().map(|it| it.revision).collect();
         let reported: Vec<i64> = report.keyspaces.iter().map(|it| it.revision).collect();
         ensure!(
@@ -190,7 +204,11 @@ impl Operator {
             self.with_history(|history| history.ended_us = Some(now_us));
             self.copy_directory(self.client.any_host());
         }
-        let token = (count == 0 || self.chance(2)).then(|| format!("cluster-{count}"));
+        // Several members that are restored for an older version skip by their cluster ID, so the
+        // manual requires a new token for them.
+        self.holds_restores = self.chance(4);
+        let needs_token = count == 0 || self.holds_restores && self.world.plan.members > 1;
+        let token = (needs_token || self.chance(2)).then(|| format!("cluster-{count}"));
         for host in self.world.hosts() {
             self.wipe(host);
             let token = token.clone().map(|token| ("initial-cluster-token", token));
@@ -202,7 +220,9 @@ impl Operator {
     pub(super) fn begin_history(&mut self, keyspaces: Vec<Keyspace>) {
         self.world.needs_login.store(keyspaces[0].auth_enabled.is_some(), Ordering::Relaxed);
         lock(&self.world.tokens).clear();
-        lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
+        let began_us = self.now_us();
+        let history = History { began_us, ended_us: None, keyspaces, may_have_skipped: false };
+        lock(&self.histories).push(history);
     }
 
     /// Checks the new cluster after a restore, and restarts the writers and the backup process. If
@@ -281,6 +301,7 @@ impl Operator {
             _ => {}
         }
         self.begin_history(keyspaces);
+        self.with_history(|history| history.may_have_skipped = true);
         self.expose_starts();
         for &host in &hosts {
             match self.client.draw(4) {
@@ -322,7 +343,9 @@ impl Operator {
         let wal_dir = self.chance(3).then_some(WAL_DIR);
         let (disk, config) = (self.disk(host), self.restore_config(host, wal_dir));
         let restored = match source {
-            Source::File(file) if file.is_complete_snapshot() && self.chance(2) => {
+            Source::File(file)
+                if file.is_complete_snapshot() && !self.holds_restores && self.chance(2) =>
+            {
                 self.world.recorder.fired(Fault::Takeover);
                 self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);
@@ -342,7 +365,7 @@ impl Operator {
     fn restore_with_other_flags(&self, file: &SavedFile, host: usize) -> Result<bool, Violation> {
         let mut config = self.restore_config(host, None);
         if self.chance(2) {
-            config.skip_revisions = 1;
+            config.skip_revisions = Some(1);
         } else {
             config.members.remove((host + 1) % self.world.plan.members);
             config.cluster = membership::cluster_id(config.members.iter().map(|it| it.id));

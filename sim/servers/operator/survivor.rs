@@ -3,7 +3,7 @@
 use super::files::{Kind, SavedFile};
 use super::model::{KEYS_MAX, Keyspace, Observed, Window, check_state};
 use super::refusals::{is_refused, is_usable};
-use super::restore::observe_store;
+use super::restore::observe_source;
 use super::{Operator, client};
 use crate::isolation::lock;
 use crate::plan::SECOND;
@@ -51,6 +51,7 @@ impl Operator {
             let (ttl, _) = self.client.retry("time to live", &[host], ttl).await;
             ensure!(ttl > 0, "operator-state", "{step} lost the last write of member {host}");
             let observed = self.client.observe(host).await;
+            self.with_history(|history| history.note_skips(step, &observed))?;
             let (window, histories) =
                 (Window { from_us, to_us: self.now_us() }, lock(&self.histories));
             check_state(step, &histories[histories.len() - 1..], window, &observed, &dropped)?;
@@ -136,15 +137,15 @@ impl Operator {
         let contents = vec![("/backup/keyspace.db".into(), file)];
         let file = SavedFile { kind: Kind::Snapshot, window, contents, may_lack: Vec::new() };
         let disk = MemDisk::new(1);
-        if self.restore_file(&file, &disk, &self.restore_config(0, None))?.is_none() {
+        let Some(restored) = self.restore_file(&file, &disk, &self.restore_config(0, None))? else {
             return Ok(());
-        }
+        };
         // The keyspace has become the default keyspace, which has no name, quota or limits of its own.
         let restored = Observed {
             name: keyspace.name.clone(),
             quota_bytes: keyspace.quota_bytes,
             keys_max: keyspace.limited.map(|_| KEYS_MAX),
-            ..observe_store(&disk).remove(0)
+            ..observe_source(&disk, &restored).remove(0)
         };
         let others: Vec<String> = self
             .with_history(|history| history.keyspaces.iter().map(|it| it.name.clone()).collect());

@@ -1,6 +1,7 @@
 //! The step that converts an etcd data directory while the power keeps failing.
 
 use super::files::{STORE, remove_files};
+use super::model::Observed;
 use super::refusals::is_usable;
 use super::restore::observe_store;
 use super::wrong_restores::check_same;
@@ -20,6 +21,7 @@ impl Operator {
         let Some(file) = file.filter(|_| self.chance(2)) else { return Ok(()) };
         self.world.hosts().for_each(|host| self.world.kill(host, false));
         self.wipe(0);
+        self.holds_restores = false;
         let (disk, reference, config) =
             (self.disk(0), MemDisk::new(1), self.restore_config(0, None));
         self.restore_file(file, &reference, &config)?;
@@ -53,6 +55,14 @@ impl Operator {
             disk.files()
         );
         upgrade::check_format("a takeover", &disk, is_held)?;
-        check_same("a repeated takeover", &disk, &observe_store(&reference))
+
+        // The member may have skipped revisions already.
+        let with_skip = |(expected, found): (Observed, Observed)| Observed {
+            revision: found.revision,
+            compacted: if is_held { found.compacted } else { expected.compacted },
+            ..expected
+        };
+        let expected = observe_store(&reference).into_iter().zip(observe_store(&disk));
+        check_same("a repeated takeover", &disk, &Vec::from_iter(expected.map(with_skip)))
     }
 }

@@ -105,7 +105,8 @@ impl Operator {
         )?;
 
         let skip_revisions = 1 << self.client.draw(40);
-        let error = restore(&disk, FILE, &RestoreConfig { skip_revisions, ..config.clone() });
+        let bumping = RestoreConfig { skip_revisions: Some(skip_revisions), ..config.clone() };
+        let error = restore(&disk, FILE, &bumping);
         is_usable("--bump-revision", error.is_none(), &error)?;
         let bump = |it: &Observed| {
             let revision = it.revision + skip_revisions;

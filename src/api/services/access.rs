@@ -49,6 +49,7 @@ fn forwarded(command: &Command) -> Option<Forwarded<'_>> {
         Command::Alarm(_) | Command::Auth(_) | Command::Migration(_) => None,
         // A keyspace with a source refuses these when it applies them.
         Command::LeaseRevoke { .. } | Command::LeaseCheckpoint { .. } | Command::Load(_) => None,
+        Command::SkipRevisions { .. } => None,
         Command::Compressed(_) => unreachable!("a write is compressed only for the own log"),
     }
 }

@@ -145,6 +145,9 @@ fn a_lone_member_refuses_a_damaged_entry_until_the_loss_is_accepted() {
     member.start();
     member.wait_until_serving();
     assert_eq!(absent(member), tail);
+    // The last discarded write had this revision.
+    ctl(member, &["get", "k", &format!("--rev={}", KEYS + 1)]).fails("compacted");
+    ok(member, &["get", "k", "--rev=2"]);
 }
 
 #[test]

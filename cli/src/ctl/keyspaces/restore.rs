@@ -14,17 +14,19 @@ use bytes::BytesMut;
 use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::backup::{self, Image, Snapshot, SnapshotWriter, Source};
+use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
+use quorate::backup::{self, ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
 use quorate::continuous::{self, Target};
 use quorate::kv::codec::load::encode_chunk;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::load::LoadChunk;
 use quorate::kv::types::{GroupId, Phase};
 use quorate::member::{RestoreError, RestoreSource as _};
-use quorate_engine::io::{Disk, OsDisk, biased_select};
-use quorate_engine::types::version::QUORATE_VERSION;
+use quorate_engine::io::{Disk, OsDisk, biased_select, tokio_backend};
+use quorate_engine::types::version::{ClusterVersion, QUORATE_VERSION};
 use ring::digest::{SHA256, digest};
 use settings::Settings;
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,10 +42,10 @@ pub struct NewKeyspace {
     /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
     #[arg(long, value_parser = value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Add this number to the new keyspace's revision, and compact the keyspace's history. This
-    /// forces clients such as Kubernetes to reload their caches
-    #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
-    bump_revision: i64,
+    /// Skip exactly this many revisions, and compact the history unless it is 0. By default, the new
+    /// keyspace skips every revision that an earlier keyspace of its name may have used
+    #[arg(long, value_parser = value_parser!(i64).range(0..1 << 60))]
+    bump_revision: Option<i64>,
     /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the server's
     /// --quota-backend-bytes applies. The default is the quota of the source keyspace
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
@@ -147,8 +149,8 @@ impl NewKeyspace {
         let settings = Settings::of(info, replicas);
         let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
         let mut replay = prepared.replay()?;
-        self.create(ctl, &load_inputs, &mut || replay.next_chunk(self.bump_revision), settings)
-            .await?;
+        let skip_revisions = self.bump_revision.unwrap_or(0);
+        self.create(ctl, &load_inputs, &mut || replay.next_chunk(skip_revisions), settings).await?;
         eprint!("{}", describe(report));
         Ok(())
     }
@@ -227,7 +229,7 @@ impl NewKeyspace {
         group: GroupId,
         settings: Settings,
     ) -> CommandResult {
-        let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision)?;
+        let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision.unwrap_or(0))?;
         // These inputs determine the data to load, so they identify this restore. If the command is
         // killed and rerun with the same inputs, the server resumes the interrupted restore.
         let load_inputs =
@@ -259,6 +261,7 @@ impl NewKeyspace {
             load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
             copies,
         };
+        let skipper = ChunkSkipper::new(cluster_version(ctl).await?, self.bump_revision.is_none());
         let mut client = KeyspacesClient::new(ctl.member().await?);
         let created = match client.create(create).await {
             Ok(reply) => reply.into_inner(),
@@ -276,7 +279,7 @@ impl NewKeyspace {
         }
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
-            loaded = load(ctl, created.clone(), chunks, &settings) => loaded,
+            loaded = load(ctl, created.clone(), chunks, skipper, &settings) => loaded,
         };
         match loaded {
             Ok(keyspace) => print_keyspace(ctl, &keyspace),
@@ -299,15 +302,34 @@ impl NewKeyspace {
     }
 }
 
+async fn cluster_version(ctl: &Ctl) -> Result<ClusterVersion, Failure> {
+    match UpgradeClient::new(ctl.member().await?).status(pb::UpgradeStatusRequest {}).await {
+        Ok(status) => {
+            Ok(ClusterVersion(status.into_inner().cluster_version.try_into().unwrap_or(u32::MAX)))
+        }
+        Err(status) if status.code() == Code::Unimplemented => Ok(ClusterVersion::V1),
+        Err(status) => Err(status.into()),
+    }
+}
+
 async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
     chunks: ChunkSource<'_>,
+    mut skipper: ChunkSkipper,
     settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {
     let mut client = KeyspacesClient::new(ctl.member().await?);
     let mut progress = Progress::of_bytes("restore", 0);
-    while let Some(chunk) = chunks()? {
+    let io = tokio_backend::io(tokio::runtime::Handle::current());
+    let mut pass = |chunk| skipper.pass(chunk, io.clock.wall_ms(), io.entropy.u64());
+    let mut unsent = VecDeque::new();
+    loop {
+        if unsent.is_empty() {
+            unsent.extend(chunks()?.into_iter().flat_map(&mut pass));
+        }
+        let Some(chunk) = unsent.pop_front() else { break };
+
         let mut bytes = BytesMut::new();
         encode_chunk(&chunk, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;

@@ -125,6 +125,7 @@ async fn attempt(
         ));
     }
     let permit = shared.hash_permits.acquire().await;
+    follower.check_not_skipped(&stored, head.revision).await?;
     let resumed = if resumes { follower.resume(&stored).await? } else { None };
     let watch = match resumed {
         Some(watch) => watch,

@@ -104,8 +104,15 @@ impl LoadChunks<'_> {
             return Err(RestoreError::NoSource(why));
         };
         let version = self.snapshot.version(&self.bucket, &key, value)?;
-        self.newest = version.revision.main;
-        if self.until.is_some_and(|until| self.newest > until) {
+        let previous = std::mem::replace(&mut self.newest, version.revision.main);
+        if let Some(until) = self.until.filter(|until| self.newest > *until) {
+            if version.key.is_empty() && previous < until {
+                return Err(RestoreError::NoSource(format!(
+                    "revision {until} was skipped by a recovery: the nearest available revisions are \
+                     {previous} and {}",
+                    self.newest
+                )));
+            }
             return Ok(());
         }
         if self.until.is_some() && !version.lease.is_none() {

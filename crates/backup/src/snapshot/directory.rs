@@ -5,9 +5,9 @@ use super::etcd_wal::{WalSummary, scan_wal, segments};
 use super::reader::Snapshot;
 use super::rows;
 use super::source::{Source, open};
-use crate::restore::RestoreError;
+use crate::restore::{RestoreError, RestoreSource as _};
 use quorate_engine::io::Disk;
-use quorate_kv::types::{ClusterId, Member, NodeId, StorageError, Term};
+use quorate_kv::types::{ClusterId, GroupId, Member, NodeId, StorageError, Term};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -66,6 +66,18 @@ impl EtcdDirectory {
             applied: index.map_or(0, u64::from_be_bytes),
             last: last_change,
         })
+    }
+
+    /// Returns whether the state may lack acknowledged writes whose revisions it would use again. That
+    /// is so after a restore, unless etcd's tool was given `--bump-revision`.
+    pub fn would_reuse_revisions(&self) -> Result<bool, RestoreError> {
+        // The tool adds a version without a key, and only schedules the compaction up to it.
+        let (compact_revision, is_pending) = self.state.compaction(GroupId::ROOT)?;
+        let marker = self.state.newest_version(GroupId::ROOT)?.filter(|it| it.key.is_empty());
+        let is_bumped = is_pending && marker.is_some_and(|it| it.revision.main == compact_revision);
+
+        // The tool bumps only the default keyspace.
+        Ok(self.is_fresh && !(is_bumped && self.state.listed()?.is_empty()))
     }
 
     /// Returns the paths of etcd's WAL segments in `dir`, oldest first.

@@ -41,8 +41,8 @@ pub struct RestoreOptions {
 #[non_exhaustive]
 pub struct RestoreReport {
     pub cluster: ClusterId,
-    /// The restored keyspaces, starting with the default keyspace. Their revisions have been raised
-    /// by `RestoreConfig::skip_revisions`.
+    /// The restored keyspaces, starting with the default keyspace. Their revisions are those
+    /// of the source, before any were skipped.
     pub keyspaces: Vec<KeyspaceSummary>,
     /// The keyspaces that the source lacked. Empty unless `allow_incomplete` was set.
     pub missing: Vec<MissingKeyspace>,

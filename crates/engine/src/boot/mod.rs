@@ -317,7 +317,8 @@ pub fn init_store<M: StateMachine>(
 }
 
 /// Like `init_store`, for a cluster that begins at `version`. The store must have that version's format.
-pub(crate) fn init_store_at<M: StateMachine>(
+#[doc(hidden)]
+pub fn init_store_at<M: StateMachine>(
     version: ClusterVersion,
     store: &Store,
     machines: &mut [(GroupId, M)],

@@ -69,6 +69,7 @@ fn report<F: Frontend>(shared: &Shared<F>) -> bool {
 async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generation: u64) {
     let clock = &*shared.io.clock;
     let mut pause = RETRY_MIN;
+    let mut command = None;
     while shared.readiness.is_pending(group, generation) {
         let retry_at = clock.now() + pause;
         let (token, answer) = shared.waiters.register(None);
@@ -79,10 +80,20 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
             return;
         }
         // Use `send`, which ignores the limit on queued client requests. The queue stays bounded,
-        // because each group has at most one catch-up read pending.
-        shared.core.send(Action::ReadInAnyPhase { group, token });
+        // because each group has at most one catch-up request pending.
+        let proposes = command.is_some();
+        shared.core.send(match command.take() {
+            Some(command) => Action::Propose { group, token, command },
+            None => Action::ReadInAnyPhase { group, token },
+        });
         match answer.await.unwrap_or_else(|_| Err(Error::Stopped.into())) {
+            Ok(_) if proposes => F::on_command_before_serving(&shared, group),
             Ok(_) => {
+                command = F::command_before_serving(&shared, group);
+                if command.is_some() {
+                    continue;
+                }
+
                 shared.readiness.remove_if(group, |pending| pending.generation == generation);
                 if group == GroupId::ROOT {
                     tracing::info!("this member has caught up and serves clients");

@@ -122,6 +122,20 @@ pub trait Frontend: Sized + Send + Sync + 'static {
         false
     }
 
+    /// Returns a command that must be applied before this member serves a group that has caught up.
+    /// The runtime proposes it, and asks again, until there is none.
+    #[doc(hidden)]
+    fn command_before_serving(
+        shared: &Shared<Self>,
+        group: GroupId,
+    ) -> Option<<Self::Machine as StateMachine>::Command> {
+        None
+    }
+
+    /// Runs when this member has applied the command of `command_before_serving`.
+    #[doc(hidden)]
+    fn on_command_before_serving(shared: &Shared<Self>, group: GroupId) {}
+
     /// Returns text to append to the event's log message, such as the command that remedies it.
     #[doc(hidden)]
     fn advice(event: &RepairEvent) -> &'static str {

@@ -114,7 +114,9 @@ pub async fn start<F: Frontend>(
         OpenError::Boot(error.into())
     })?;
     for position in positions.iter().filter(|position| position.matches(&engine.core)) {
-        shared.readiness.remove(position.group);
+        if F::command_before_serving(&shared, position.group).is_none() {
+            shared.readiness.remove(position.group);
+        }
     }
     if is_first_start {
         shared.readiness.mark_all_new();

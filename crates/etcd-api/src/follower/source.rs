@@ -474,6 +474,17 @@ impl Source {
         Ok(probe.compact_revision.unwrap_or(low))
     }
 
+    /// Returns whether a recovery of the server has skipped `revision`. The server then refuses it as
+    /// compacted, although its compact revision is lower. Otherwise this costs a hash of the history.
+    pub async fn has_skipped(&self, revision: i64) -> Result<bool, Status> {
+        if self.protocol != Protocol::Native || self.hash_by(&[revision], revision).await?.is_some()
+        {
+            return Ok(false);
+        }
+        let probe = self.probe(&Known::default()).await?;
+        Ok(probe.compact_revision.is_some_and(|compacted| compacted < revision))
+    }
+
     /// Returns true if the server's data proves that the put `expected` never happened in this
     /// keyspace. `expected` has a checksum in place of its value (see `witness`).
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {

@@ -162,6 +162,7 @@ impl AuthState {
             Command::Load(_) | Command::Migration(_) => Ok(Ok(())),
             Command::LeaseRevoke { leader: Some(_), .. }
             | Command::LeaseCheckpoint { .. }
+            | Command::SkipRevisions { .. }
             | Command::Alarm(_) => Ok(Ok(())),
         }
     }

@@ -168,6 +168,8 @@ pub fn command() -> impl Strategy<Value = Command> {
             member,
             kind
         })),
+        (signed(), any::<bool>())
+            .prop_map(|(target, is_unawaited)| Command::SkipRevisions { target, is_unawaited }),
         auth_command().prop_map(Command::Auth),
         load_chunk().prop_map(|piece| Command::Load(Box::new(piece))),
         migration_command().prop_map(|command| Command::Migration(Box::new(command))),
@@ -175,7 +177,7 @@ pub fn command() -> impl Strategy<Value = Command> {
 }
 
 fn migration_command() -> impl Strategy<Value = MigrationCommand> {
-    let parts = (0..25_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
+    let parts = (0..26_usize, any::<[u64; 5]>(), load_chunk(), ".{0,8}", bytes(), any::<bool>());
     parts.prop_map(
         |(kind, [id, a, b, c, d], LoadChunk { versions, leases, .. }, text, data, flag)| {
             let source = std::sync::Arc::new(Access {
@@ -204,6 +206,7 @@ fn migration_command() -> impl Strategy<Value = MigrationCommand> {
                 Step::Unfenced { switch: a },
                 Step::Finish { switch: a, revision, lease_steps: b, user_steps: c },
                 Step::Promote { revision, skip_revisions: a as i64 },
+                Step::PromoteTo { revision, target: a as i64 },
                 Step::Stop,
                 Step::Diverge { reason: text.clone() },
                 Step::TakeOver {

@@ -49,6 +49,7 @@ wire_table! {
         19 => Load(chunk: Boxed<Nested>), since ClusterVersion::V1;
         25 => Migration(command: Boxed<Nested>), since command.step.since();
         26 => Compressed(write: CompressedWrite), since ClusterVersion::V5;
+        31 => SkipRevisions { target: Zigzag, is_unawaited: Flag }, since ClusterVersion::V6;
     }
 }
 

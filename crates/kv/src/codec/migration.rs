@@ -64,6 +64,7 @@ wire_table! {
         23 => Token { user_steps: Varint, token: Text, user: Text }, since ClusterVersion::V4;
         24 => Replaced { reason: Text }, since ClusterVersion::V4;
         25 => Written { revision: Varint }, since ClusterVersion::V4;
+        26 => PromoteTo { revision: Varint, target: Varint }, since ClusterVersion::V6;
     }
 }
 

@@ -208,6 +208,7 @@ impl Write<'_> {
 
             self.keyspace.permits(caller, command)?;
             self.keyspace.check_writable(command)?;
+            self.keyspace.check_skipped(command)?;
         }
 
         self.execute(command, at)
@@ -228,7 +229,9 @@ impl Write<'_> {
             }
             Command::Txn(request) => return Ok(self.txn(request)?.map(Reply::Txn)),
             Command::Compact(request) => {
-                self.keyspace.compact(request.revision)?;
+                // A client that remembers a revision from before a recovery may name a skipped one.
+                let revision = self.keyspace.skipped.first_unskipped(request.revision);
+                self.keyspace.compact(revision)?;
                 Reply::Compact
             }
             Command::LeaseGrant { id, ttl_seconds } => {
@@ -248,6 +251,10 @@ impl Write<'_> {
             }
             Command::Migration(command) => {
                 return Ok(self.migrate(command, at)?.map(|()| Reply::Load));
+            }
+            &Command::SkipRevisions { target, is_unawaited } => {
+                self.skip(target, is_unawaited)?;
+                Reply::Load
             }
             Command::Auth(command) => self.auth(command, at.index)?,
             Command::Compressed(write) => {

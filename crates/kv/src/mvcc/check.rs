@@ -71,6 +71,7 @@ pub fn quota_cost(command: &Command) -> u64 {
         | Command::Compact(_)
         | Command::LeaseRevoke { .. }
         | Command::LeaseCheckpoint { .. }
+        | Command::SkipRevisions { .. }
         | Command::Alarm(_)
         | Command::Auth(_) => 0,
     }

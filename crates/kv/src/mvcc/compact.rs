@@ -83,6 +83,7 @@ impl Keyspace {
         }
 
         state.compact_revision = revision;
+        self.forget_compacted_skips();
         Ok(())
     }
 

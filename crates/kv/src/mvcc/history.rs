@@ -121,7 +121,7 @@ impl HistoryRead {
     /// Reads the next row: writes its key into `key` and returns its value. Returns `None` at the
     /// end.
     ///
-    /// A restore with `--bump-revision` stores a marker at the last skipped revision: a record
+    /// A recovery stores a marker at the revision that it skips to (`skip`): a record
     /// whose user key is empty. A store written by an older release may lack the marker. In that
     /// case, this method generates it as the final row.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Option<HistoryValue>, StorageError> {

@@ -108,7 +108,8 @@ impl Import {
             None => {
                 let was_deleted =
                     self.deleted.as_ref().is_none_or(|deleted| deleted.contains(new.key));
-                let has_parent = is_tombstone || new.version > 1 || was_deleted;
+                let has_parent =
+                    is_tombstone || new.version > 1 || new.key.is_empty() || was_deleted;
                 if has_parent { newest(&self.runs, &key())? } else { None }
             }
         };
@@ -216,7 +217,9 @@ impl Import {
             (LEASE_KEYS, attached),
             (BY_KEY_BUFFER, self.store.tree(self.group, BY_KEY_BUFFER)),
         ];
-        Keyspace::from_trees(self.group, trees.into_iter().collect())
+        let mut keyspace = Keyspace::from_trees(self.group, trees.into_iter().collect())?;
+        keyspace.find_skipped()?;
+        Ok(keyspace)
     }
 }
 

@@ -6,6 +6,8 @@
 //! meta             "s"                        the counters (`keyspace`)
 //!                  "l"                        the progress of a restore (`load`)
 //!                  "m"                        the keyspace's source (`migration`)
+//!                  "g"                        the ranges of skipped revisions (`skip`)
+//!                  "w"                        present while a skip is awaited (`skip`)
 //!                  "a" member (8, BE) kind    one raised alarm
 //!                  "u" row                    users, roles, whether auth is enabled (`auth`)
 //! leases           lease (8, BE)
@@ -21,6 +23,8 @@ pub(super) const META_STATE: &[u8] = b"s";
 /// through its Raft log.
 pub(super) const META_LOADED: &[u8] = b"l";
 pub(super) const META_MIGRATION: &[u8] = b"m";
+pub(super) const META_SKIPPED: &[u8] = b"g";
+pub(super) const META_AWAITS_SKIP: &[u8] = b"w";
 pub(super) const META_ALARM: u8 = b'a';
 pub(super) const META_AUTH: u8 = b'u';
 

@@ -2,12 +2,13 @@
 
 use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
-use super::record::{NewRecord, Record, VarintReader, put_varint, zigzag};
+use super::record::{Record, VarintReader, put_varint, zigzag};
 use super::state_hash::StateHashHistory;
 use super::view::KeyspaceView;
 use super::{Alarms, Keyspace};
 use crate::auth::AuthState;
-use crate::types::{GroupId, LeaseId, LogIndex, Revision, StorageError, Term};
+use crate::types::skipped::SkippedRevisions;
+use crate::types::{GroupId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
 use quorate_raft::buggify;
 use quorate_storage::btree::{Buffered, Store, Tree, TreeKind, View};
@@ -183,6 +184,8 @@ impl Keyspace {
             pins: Arc::default(),
             next_chunk: 0,
             migration: None,
+            skipped: SkippedRevisions::default(),
+            awaits_skip: false,
             want_prev_kv: true,
             is_watched: true,
             placeholders_at: LogIndex::ZERO,
@@ -251,6 +254,7 @@ impl Keyspace {
         self.auth = Arc::new(auth);
 
         self.next_chunk = self.stored_next_chunk()?;
+        self.load_skipped()?;
         self.load_migration()
     }
 
@@ -361,34 +365,6 @@ impl Keyspace {
         self.state.applied_term = term;
         self.state.hashes.rebase(index);
         self.clear_grant_indexes()
-    }
-
-    /// Advances the revision by `count` and compacts up to the new revision.
-    pub fn skip_revisions(&mut self, count: i64) -> Result<(), StorageError> {
-        self.stored_progress = None;
-        let Some(main) = self.state.revision.checked_add(count).filter(|it| *it < i64::MAX) else {
-            let expected = format!("a revision that can be raised by {count}");
-            let found = format!("revision {}", self.state.revision);
-            return Err(StorageError::corrupt("keyspace", 0, expected, found));
-        };
-
-        let no_key = Bytes::new();
-        let older = self.latest_version(&no_key)?;
-        let last = NewRecord {
-            revision: Revision::new(main, 0),
-            create: main,
-            version: 1,
-            lease: LeaseId::NONE,
-            key: &no_key,
-            value: Some(b""),
-        };
-        let record = Record::encode(&last, older.as_ref(), self.state.compact_revision);
-        self.by_rev.put(&revision_key(record.revision), record.raw().clone(), record.is_live())?;
-        self.by_key.put(&no_key, record.index_entry(), false, false)?;
-
-        self.state.revision = main;
-        self.compact(main).expect("the newest revision can be compacted");
-        Ok(())
     }
 
     /// Returns a view of everything applied so far. Taking one is cheap, but makes the next write

@@ -99,7 +99,7 @@ impl Write<'_> {
         } else if end.compact_revision >= 0 {
             self.keyspace.compact(end.compact_revision)?;
         }
-        Ok(())
+        Ok(self.keyspace.find_skipped()?)
     }
 }
 

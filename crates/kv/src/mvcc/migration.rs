@@ -122,6 +122,7 @@ impl Write<'_> {
         // A keyspace that has taken over never follows again, so a late `Start` cannot demote it.
         let keyspace = &mut *self.keyspace;
         let is_empty = keyspace.state.revision == 1 && keyspace.leases.is_empty();
+        require(!keyspace.awaits_skip)?;
         require(is_empty && keyspace.state.compact_revision < 0 && keyspace.migration.is_none())?;
         keyspace.set_next_chunk(ALL_LOADED)?;
 
@@ -211,6 +212,12 @@ impl Write<'_> {
                 probe("migration/promoted-without-source");
                 self.end_leases_without_keys()?;
                 self.keyspace.skip_revisions(skip_revisions)?;
+                state.stage = Stage::Primary { is_fenced: false, last_revision: revision, ending };
+            }
+            Step::PromoteTo { revision, target } => {
+                require(is_at(revision) && self.keyspace.can_skip_to(target))?;
+                self.end_leases_without_keys()?;
+                self.keyspace.skip_to(target)?;
                 state.stage = Stage::Primary { is_fenced: false, last_revision: revision, ending };
             }
             Step::Stop => {

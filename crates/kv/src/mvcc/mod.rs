@@ -90,6 +90,7 @@ mod record;
 mod replica;
 mod salvage;
 mod scan_cost;
+mod skip;
 mod state_hash;
 mod txn;
 mod txn_plan;
@@ -143,6 +144,7 @@ pub use work::{is_simple_write, long_keys, rewritten_keys};
 use super::auth::AuthState;
 use super::types::command::AlarmKind;
 use super::types::migration::Migration;
+use super::types::skipped::SkippedRevisions;
 use super::types::{GroupId, LogIndex, NodeId, Revision};
 use compact::CompactionRound;
 use conversion::Compression;
@@ -173,6 +175,9 @@ pub struct Keyspace {
     next_chunk: u64,
     /// Set if the keyspace follows another cluster, or has taken over from one.
     migration: Option<Arc<Migration>>,
+    skipped: SkippedRevisions,
+    /// Whether the keyspace was restored, and has yet to skip the revisions of the lost writes.
+    awaits_skip: bool,
     /// Whether events carry previous values.
     want_prev_kv: bool,
     /// Whether a compressed value must be decompressed for its event.

@@ -5,6 +5,7 @@ use super::key::{before_end, bounds, revision_key};
 use super::record::Record;
 use super::units::read_units;
 use crate::types::reply::KeyValue;
+use crate::types::skipped::SkippedRevisions;
 use crate::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
 use quorate_storage::btree::{Cursor, View};
@@ -80,6 +81,7 @@ impl Keyspace {
             by_rev: self.by_rev.view(),
             revision,
             compact_revision: self.state.compact_revision,
+            skipped: self.skipped.clone(),
             hidden_from: None,
         }
     }
@@ -93,6 +95,7 @@ pub(super) struct TreeReader {
     /// The latest revision in `by_key`.
     pub revision: i64,
     pub compact_revision: i64,
+    pub skipped: SkippedRevisions,
     /// For a range in the middle of a txn: the first change of that txn that the range must not see.
     pub hidden_from: Option<Revision>,
 }
@@ -110,7 +113,7 @@ impl TreeReader {
         match revision {
             r if r <= 0 => Ok(self.revision),
             r if r > self.revision => Err(ApiError::FutureRevision),
-            r if r < self.compact_revision => Err(ApiError::Compacted),
+            r if r < self.compact_revision || self.skipped.contains(r) => Err(ApiError::Compacted),
             r => Ok(r),
         }
     }

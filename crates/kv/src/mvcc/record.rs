@@ -341,7 +341,7 @@ impl Record {
         self.flags & TOMBSTONE != 0
     }
     /// Whether clients can see this version. They cannot see a tombstone, or a record with an empty
-    /// key. Such a record marks the last revision that a restore skipped (`--bump-revision`). etcd
+    /// key. Such a record marks the revision that a recovery has skipped to (`skip`). etcd
     /// writes the same marker and includes it in its hashes.
     pub fn is_live(&self) -> bool {
         !self.tombstone() && !self.key.is_empty()

@@ -101,6 +101,7 @@ impl Write<'_> {
                 if *is_snapshot {
                     self.keyspace.restart_compaction();
                 }
+                self.keyspace.find_skipped()?;
             }
             Step::Leases { number, granted, ended } => {
                 require(*number == migration.lease_steps && are_valid(granted))?;

@@ -51,7 +51,7 @@ impl TreeReader {
             r if r > self.revision => Err(ApiError::FutureRevision),
             // This also rejects negative revisions, with one exception: before the first
             // compaction, the compact revision is -1, so a request for revision -1 passes.
-            r if r < self.compact_revision => Err(ApiError::Compacted),
+            r if r < self.compact_revision || self.skipped.contains(r) => Err(ApiError::Compacted),
             _ => Ok(()),
         }
     }

@@ -7,6 +7,7 @@ use crate::auth::AuthState;
 use crate::types::StorageError;
 use crate::types::command::{Command, KeyWrite, PutRequest, RequestOp, TxnRequest};
 use crate::types::migration::Migration;
+use crate::types::skipped::SkippedRevisions;
 use quorate_raft::buggify;
 use quorate_storage::btree::View;
 use std::collections::VecDeque;
@@ -101,6 +102,7 @@ struct Inner {
     changes: u64,
     compaction_pending: bool,
     loaded: Loaded,
+    awaits_skip: bool,
     migration: Option<Arc<Migration>>,
     bytes: u64,
     meta_bytes: u64,
@@ -119,6 +121,7 @@ impl KeyspaceView {
             changes: keyspace.changes,
             compaction_pending: keyspace.compaction_pending(),
             loaded: keyspace.loaded(),
+            awaits_skip: keyspace.awaits_skip,
             migration: keyspace.migration.clone(),
             bytes: keyspace.bytes(),
             meta_bytes: keyspace.meta.bytes(),
@@ -133,6 +136,7 @@ impl KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
             loaded: self.0.loaded,
+            awaits_skip: false,
             migration: None,
             reads: TreeReader {
                 by_key: reads.by_key.emptied(),
@@ -230,6 +234,14 @@ impl KeyspaceView {
     /// Returns the revision below which reads are rejected, or −1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.0.reads.compact_revision
+    }
+    /// Returns the revisions that recoveries have skipped. Like compacted ones, they cannot be read.
+    pub fn skipped(&self) -> &SkippedRevisions {
+        &self.0.reads.skipped
+    }
+    /// See `Keyspace::awaits_skip`.
+    pub fn awaits_skip(&self) -> bool {
+        self.0.awaits_skip
     }
     /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
     pub fn bytes(&self) -> u64 {

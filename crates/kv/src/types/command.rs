@@ -99,6 +99,13 @@ pub enum Command {
     /// A put or a txn whose values the proposing member has compressed (`compressed`).
     #[doc(hidden)]
     Compressed(Box<Command>),
+    /// Advances the revision to `target`, if a restore has left the keyspace waiting for that.
+    SkipRevisions {
+        target: i64,
+        /// Skips even if the keyspace does not wait, because one member has discarded log entries. The
+        /// other members may have reused a revision meanwhile, so the history is compacted too.
+        is_unawaited: bool,
+    },
 }
 
 /// A client's request to change keys. The limits on keys, scans and disk space measure these.
@@ -129,6 +136,7 @@ impl Command {
             | Command::LeaseCheckpoint { .. }
             | Command::Alarm(_)
             | Command::Auth(_)
+            | Command::SkipRevisions { .. }
             | Command::Load(_)
             | Command::Migration(_) => None,
         }
@@ -150,6 +158,7 @@ impl Command {
             Command::LeaseCheckpoint { .. } => "LeaseCheckpoint",
             Command::Alarm(_) => "Alarm",
             Command::Load(_) => "Load",
+            Command::SkipRevisions { .. } => "SkipRevisions",
             Command::Migration(_) => "Migration",
             Command::Auth(command) => command.name(),
             Command::Compressed(write) => write.name(),

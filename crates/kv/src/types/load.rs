@@ -45,11 +45,23 @@ pub struct End {
 }
 
 impl Version {
+    /// Returns the version that marks `main` as the revision to which a recovery has skipped.
+    pub fn marker(main: i64) -> Version {
+        Version {
+            revision: Revision::new(main, 0),
+            create: main,
+            version: 1,
+            lease: LeaseId::NONE,
+            key: Bytes::new(),
+            value: Some(Bytes::new()),
+        }
+    }
+
     /// Whether the fields agree with each other. A backup file is untrusted, so every restore
     /// checks this before it stores a version.
     #[doc(hidden)]
     pub fn is_consistent(&self) -> bool {
-        // A version with an empty key marks the revision that `--bump-revision` raised to. Like a
+        // A version with an empty key marks the revision that a recovery has skipped to. Like a
         // tombstone, it is invisible to clients, so no lease can hold it.
         if self.value.is_none() || self.key.is_empty() {
             return self.lease.is_none();

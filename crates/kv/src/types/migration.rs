@@ -354,6 +354,11 @@ pub enum Step {
         revision: i64,
         skip_revisions: i64,
     },
+    /// Like `Promote`, but continues at `target`, and does not compact the history.
+    PromoteTo {
+        revision: i64,
+        target: i64,
+    },
     Stop,
     Diverge {
         reason: String,
@@ -412,6 +417,7 @@ impl Step {
                 | Step::Versions { .. }
                 | Step::EndCopy { .. }
                 | Step::Promote { .. }
+                | Step::PromoteTo { .. }
         )
     }
 }

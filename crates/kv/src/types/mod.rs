@@ -17,6 +17,7 @@ pub mod load;
 pub mod migration;
 pub mod range;
 pub mod reply;
+pub mod skipped;
 pub mod summary;
 
 pub use command::{AnyCommand, ClusterCommand, Command};

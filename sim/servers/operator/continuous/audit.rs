@@ -185,11 +185,8 @@ impl Operator {
             let name = &keyspace.name;
             let stored =
                 newest.keyspaces.iter().find(|it| it.0.name == *name).map_or(0, |it| it.0.revision);
-            let due = 1 + keyspace
-                .writes
-                .iter()
-                .filter(|it| it.1.acked_us.is_some_and(|us| us < due_us))
-                .count() as i64;
+            let acked = keyspace.writes.iter().filter_map(|it| it.1.acked_us);
+            let due = keyspace.revision_after(acked.filter(|us| *us < due_us).count());
             ensure!(
                 stored >= due,
                 "backup-coverage",

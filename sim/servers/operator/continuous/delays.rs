@@ -144,13 +144,14 @@ impl Operator {
     async fn wait_until_stored(&self, process: &Process) -> Checked {
         let keyspaces = self.with_history(|history| history.keyspaces.clone());
         for keyspace in keyspaces.iter().filter(|it| it.deleted.is_none()) {
-            let acked = keyspace.writes.iter().filter(|it| it.1.acked_us.is_some()).count() as i64;
+            let acked = keyspace.writes.iter().filter(|it| it.1.acked_us.is_some()).count();
+            let due = keyspace.revision_after(acked);
             let is_stored = || {
                 let status = lock(&process.log.status);
                 let found = status.keyspaces.iter().find(|it| it.name == keyspace.name);
-                found.is_some_and(|it| it.revision > acked && it.problem.is_none())
+                found.is_some_and(|it| it.revision >= due && it.problem.is_none())
             };
-            let goal = format!("the backup of revision {} of {}", acked + 1, keyspace.name);
+            let goal = format!("the backup of revision {due} of {}", keyspace.name);
             self.world.wait_for(rule!("backup-coverage"), &goal, is_stored).await?;
         }
         Ok(())

@@ -48,8 +48,10 @@ impl Operator {
         }
         self.exposure.run_out().await;
         let observed = self.client.observe(self.client.any_host()).await;
-        let keyspaces =
+        let mut keyspaces =
             check_state("the reverted cluster", &lock(&self.histories), window, &observed, &[])?;
+        // No member can tell that it was reverted, so the cluster uses revisions again.
+        keyspaces.iter_mut().for_each(|keyspace| keyspace.used = Default::default());
         self.begin_history(keyspaces);
         self.with_history(|history| history.began_us = began_us);
         let objects = self.backup.bucket.contents();

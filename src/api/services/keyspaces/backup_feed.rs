@@ -241,7 +241,10 @@ impl Feed {
                 return Ok(WatchResponse { events, fragment: !is_last, ..Default::default() });
             }
 
-            if self.watch.is_none() && !self.node.is_closed() {
+            // A watcher would pass over skipped revisions, but a follower needs consecutive ones.
+            let is_before_skip =
+                !self.node.local_view(MayLag).skipped().gaps_from(self.next).is_empty();
+            if self.watch.is_none() && !self.node.is_closed() && !is_before_skip {
                 let watch = self.node.open_watch()?;
                 watch.create(self.request());
                 watch.exempt_from_limit();
@@ -314,13 +317,19 @@ impl Feed {
             };
         }
 
+        let gap = view.skipped().gaps_from(self.next).first();
+        if let Some(gap) = gap.filter(|gap| gap.contains(&self.next)) {
+            return Ok(WatchResponse { canceled: true, compact_revision: gap.end, ..message });
+        }
+        let until = gap.map_or(i64::MAX, |gap| gap.start - 1);
+
         probe("backup/feed-reads-closed-keyspace");
         let limits =
             FeedLimits { records: BATCH_RECORDS, bytes: BATCH_BYTES, revision_bytes: BATCH_BYTES };
         let history = view.clone();
         let next = self.next;
         let read = move || {
-            Some(history.feed_within(next, i64::MAX, limits, false, &mut |key, _| !key.is_empty()))
+            Some(history.feed_within(next, until, limits, false, &mut |key, _| !key.is_empty()))
         };
 
         match self.node.run_in_slices(read).await? {

@@ -21,6 +21,8 @@ use std::time::Duration;
 const ANCHOR_REVISIONS: i64 = 100_000;
 /// An anchor without a hash is cheap, and etcd blocks its writes for each 1,000 past revisions.
 const UNHASHED_ANCHOR_REVISIONS: i64 = 1_000;
+/// A recovery skips more revisions than this, so a server that is less far ahead needs no check for one.
+const SKIPPED_REVISIONS_MIN: i64 = 100_000;
 
 impl Follower<'_> {
     pub(super) fn diverged(&self, evidence: &str, stored: &KeyspaceState) -> Stop {
@@ -48,6 +50,22 @@ impl Follower<'_> {
             }
             Ok(())
         })
+    }
+
+    /// Detects a recovery that has dropped writes which the backup has, and has skipped their revisions.
+    pub(super) async fn check_not_skipped(
+        &self,
+        stored: &KeyspaceState,
+        server_revision: i64,
+    ) -> Result<(), Stop> {
+        let is_far_ahead = server_revision - stored.revision > SKIPPED_REVISIONS_MIN;
+        if stored.base.is_some() && is_far_ahead && self.source.has_skipped(stored.revision).await?
+        {
+            return Err(
+                self.diverged("a recovery of the cluster has skipped that revision", stored)
+            );
+        }
+        Ok(())
     }
 
     /// Resumes the backup where it left off, after two checks: the server must return the HashKV

@@ -277,7 +277,7 @@ impl Model {
                 }
                 Reply::LeaseRevoke
             }
-            Command::Load(_) | Command::Migration(_) => {
+            Command::Load(_) | Command::Migration(_) | Command::SkipRevisions { .. } => {
                 unreachable!("compared with its source instead: see `import` and `replica`")
             }
             Command::LeaseCheckpoint { remaining, leader } => {

@@ -13,6 +13,7 @@ use crate::mvcc::feed::{FeedLimits, FeedRead};
 use crate::mvcc::view::KeyspaceView;
 use crate::types::StorageError;
 use quorate_raft::buggify;
+use std::ops::Range;
 
 /// Maximum number of revisions that one catch-up pass reads, as in etcd.
 const CATCH_UP_REVISIONS_MAX: usize = 1000;
@@ -44,7 +45,12 @@ impl Hub {
     /// Returns `None` if no watcher can advance.
     #[doc(hidden)]
     pub fn begin_pass(&mut self, view: &KeyspaceView, records_max: usize) -> Option<Pass> {
-        self.cancel_compacted(view.compact_revision());
+        self.skipped = view.skipped().clone();
+        self.cancel_within(i64::MIN..self.skipped.first_unskipped(view.compact_revision()));
+        for gap in view.skipped().gaps() {
+            self.cancel_within(gap.clone());
+        }
+
         let latest = view.revision().min(self.revision);
         let (from, first) = self.next_in_line(latest)?;
         self.served = self.watchers[&first].stream;
@@ -166,8 +172,11 @@ impl Hub {
             && (has_space || stream.queue.is_empty())
     }
 
-    fn cancel_compacted(&mut self, compact_revision: i64) {
-        while let Some(&(next, key)) = self.lagging.first()
+    /// Cancels the watchers whose next revision is one of the `unreadable` ones. Each learns the
+    /// revision from which it can go on.
+    fn cancel_within(&mut self, unreadable: Range<i64>) {
+        let compact_revision = unreadable.end;
+        while let Some(&(next, key)) = self.lagging.range((unreadable.start, 0)..).next()
             && next < compact_revision
         {
             let watcher = self.remove_watcher(key);
@@ -189,15 +198,20 @@ impl Hub {
         self.synced.remove(&watcher.request.range, key);
         watcher.synced = false;
         let stream = watcher.stream;
-        self.advance(key, revision);
+        self.set_next(key, revision);
 
         // The stream's task asks for a pass. With an empty queue, nothing else would wake it.
         self.announce(stream);
     }
 
     /// Records that an unsynced watcher has been sent all revisions before `next`, and marks it as
-    /// synced if it has caught up.
+    /// synced if it has caught up. A watcher that reads the history up to skipped revisions has seen
+    /// none of the lost writes, so it goes on after them.
     pub(super) fn advance(&mut self, key: WatcherKey, next: i64) {
+        self.set_next(key, self.skipped.first_unskipped(next));
+    }
+
+    fn set_next(&mut self, key: WatcherKey, next: i64) {
         let watcher = self.watchers.get_mut(&key).expect("a caught-up watcher exists");
         let stream = self.streams.get_mut(&watcher.stream).expect("a watcher has a stream");
         let next = next.max(watcher.next);

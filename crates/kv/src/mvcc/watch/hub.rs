@@ -11,6 +11,7 @@ use crate::types::limits::{
     WATCHERS_MAX, WATCHERS_PER_STREAM_MAX,
 };
 use crate::types::reply::Event;
+use crate::types::skipped::{SKIP_MIN, SkippedRevisions};
 use bytes::Bytes;
 use quorate_raft::buggify;
 use quorate_storage::types::map::Map;
@@ -37,6 +38,9 @@ const RECENT_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of watchers for which `Hub::check` runs in debug builds.
 const WATCHERS_CHECKED_MAX: usize = 1_000;
+
+/// No replica that serves clients is this many revisions behind another.
+const LAG_REVISIONS_MAX: i64 = 100_000_000;
 
 /// Statistics of a hub, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,6 +150,8 @@ impl Stream {
 pub struct Hub {
     /// The latest published revision.
     pub(super) revision: i64,
+    /// The skipped revisions, as of the latest catch-up pass.
+    pub(super) skipped: SkippedRevisions,
     pub(super) now_ms: u64,
     pub(super) progress_interval_ms: u64,
     pub(super) buffer_bytes_max: usize,
@@ -194,6 +200,7 @@ impl Hub {
     pub fn new(revision: i64, progress_interval_ms: u64) -> Hub {
         Hub {
             revision,
+            skipped: SkippedRevisions::default(),
             now_ms: 0,
             progress_interval_ms: progress_interval_ms.max(1),
             buffer_bytes_max: WATCHER_BUFFER_BYTES_MAX,
@@ -380,6 +387,16 @@ impl Hub {
             stream.next_id += 1;
         }
         let watch_id = request.watch_id;
+
+        // After a recovery with a wrong clock, a lost history can have far higher revisions than this
+        // one. A watcher that resumes from there would wait forever.
+        if revision > SKIP_MIN && request.start_revision - revision > LAG_REVISIONS_MAX {
+            let compact_revision = Some(revision);
+            self.send(stream_id, WatchOut::Created { watch_id, revision }, 0);
+            self.send(stream_id, WatchOut::Canceled { watch_id, compact_revision, revision: 0 }, 0);
+            return;
+        }
+
         let key = self.next_watcher;
         self.next_watcher += 1;
         stream.watchers.insert(watch_id, key);
