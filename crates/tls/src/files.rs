@@ -1,10 +1,10 @@
 //! Loads the certificates, keys, trusted CAs and revocation list of the client or peer ports, and
 //! reloads them when they change.
 //!
-//! The files are checked before each handshake, which costs a few system calls, and are read again
-//! if any of them has a different size, modification time or inode. If the new files cannot be
-//! read, or the key does not match the certificate (as in the middle of a renewal), the previous
-//! ones stay in use and a warning is logged once.
+//! A check costs a few system calls. The files are read again if any of them has a different size,
+//! modification time or inode. If a new file cannot be read, or the key does not match the
+//! certificate (as in the middle of a renewal), its previous version stays in use and a warning is
+//! logged once.
 #![allow(
     clippy::disallowed_methods,
     reason = "certificate files are read from the real file system"
@@ -12,10 +12,10 @@
 
 use super::TlsOptions;
 use super::certificate::CertificateSummary;
-use super::material::{Load, Material, read, read_with};
+use super::material::{Load, Material, read, read_again, read_with};
 use super::verify::Rules;
 use rustls::ServerConfig;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::ring;
 use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -28,7 +28,6 @@ type Stamp = Vec<Option<(u64, i64, i64, u64)>>;
 #[derive(Debug)]
 pub struct Files {
     options: TlsOptions,
-    provider: Arc<CryptoProvider>,
     state: Mutex<State>,
 }
 
@@ -36,31 +35,27 @@ pub struct Files {
 struct State {
     stamp: Stamp,
     active: Arc<ActiveConfig>,
-    /// The sizes, modification times and inodes of the files when they last failed to load, so that
-    /// the failure is logged only once.
-    bad: Option<Stamp>,
+    /// Why some of the files that `stamp` describes could not be loaded. They are tried again at each
+    /// check, because the cause need not be in their contents.
+    errors: Vec<String>,
 }
 
 impl Files {
     /// Loads all files for the first time. An error names the file.
-    pub fn open(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Files, String> {
+    pub fn open(options: &TlsOptions) -> Result<Files, String> {
         let stamp = stamp(options);
-        let active = Arc::new(ActiveConfig::new(options, provider, read(options)?)?);
-        let state = Mutex::new(State { stamp, active, bad: None });
-        Ok(Files { options: options.clone(), provider: provider.clone(), state })
+        let active = Arc::new(ActiveConfig::new(options, read(options)?));
+        let state = Mutex::new(State { stamp, active, errors: Vec::new() });
+        Ok(Files { options: options.clone(), state })
     }
 
     /// Like `open`, but `load` supplies the files' contents, which never change.
     #[doc(hidden)]
-    pub fn fixed(
-        options: &TlsOptions,
-        provider: &Arc<CryptoProvider>,
-        load: Load<'_>,
-    ) -> Result<Files, String> {
-        let active = Arc::new(ActiveConfig::new(options, provider, read_with(options, load)?)?);
+    pub fn fixed(options: &TlsOptions, load: Load<'_>) -> Result<Files, String> {
+        let active = Arc::new(ActiveConfig::new(options, read_with(options, load)?));
         let options = TlsOptions::default();
-        let state = Mutex::new(State { stamp: stamp(&options), active, bad: None });
-        Ok(Files { options, provider: provider.clone(), state })
+        let state = Mutex::new(State { stamp: stamp(&options), active, errors: Vec::new() });
+        Ok(Files { options, state })
     }
 
     /// Returns the current TLS configuration, after reloading the files if they have changed.
@@ -68,36 +63,39 @@ impl Files {
         let stamp = stamp(&self.options);
         // Ignore poisoning: each update is a single assignment, so the state is always consistent.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if stamp == state.stamp {
+        if stamp == state.stamp && state.errors.is_empty() {
             return state.active.clone();
         }
-        let (options, provider) = (&self.options, &self.provider);
-        match read(options).and_then(|read| ActiveConfig::new(options, provider, read)) {
-            Ok(active) => {
-                let pair = active.rules.material().server.as_ref();
-                let summary = pair
-                    .and_then(|pair| pair.cert.first())
-                    .map(|der| CertificateSummary::read(der));
-                let summary = summary.unwrap_or_default();
-                tracing::info!(
-                    subject = summary.subject,
-                    serial = summary.serial,
-                    "cert-file" = %options.cert_file.clone().unwrap_or_default().display(),
-                    "reloaded the changed certificate files"
-                );
-                *state = State { stamp, active: Arc::new(active), bad: None };
-            }
-            Err(error) => {
-                if state.bad.as_ref() != Some(&stamp) {
-                    tracing::warn!(
-                        error,
-                        "cannot load the changed certificate files; still using the previous ones"
-                    );
-                    state.bad = Some(stamp);
-                }
-            }
+
+        let (material, errors) = read_again(&self.options, state.active.rules.material());
+        if stamp == state.stamp && errors == state.errors {
+            return state.active.clone();
         }
-        state.active.clone()
+
+        self.log_reload(&material, &errors);
+        let active = Arc::new(ActiveConfig::new(&self.options, material));
+        *state = State { stamp, active: active.clone(), errors };
+        active
+    }
+
+    fn log_reload(&self, material: &Material, errors: &[String]) {
+        for error in errors {
+            tracing::warn!(
+                error,
+                "cannot load the changed certificate files; still using the previous ones"
+            );
+        }
+
+        if errors.is_empty() {
+            let leaf = material.server.as_ref().and_then(|pair| pair.cert.first());
+            let summary = leaf.map(|der| CertificateSummary::read(der)).unwrap_or_default();
+            tracing::info!(
+                subject = summary.subject,
+                serial = summary.serial,
+                "cert-file" = %self.options.cert_file.clone().unwrap_or_default().display(),
+                "reloaded the changed certificate files"
+            );
+        }
     }
 }
 
@@ -136,17 +134,13 @@ pub struct ActiveConfig {
 impl ActiveConfig {
     /// Builds the TLS configuration from the loaded certificate files, with new session ticket keys
     /// and an empty session cache.
-    pub fn new(
-        options: &TlsOptions,
-        _provider: &Arc<CryptoProvider>,
-        material: Material,
-    ) -> Result<ActiveConfig, String> {
-        Ok(ActiveConfig {
+    fn new(options: &TlsOptions, material: Material) -> ActiveConfig {
+        ActiveConfig {
             rules: Arc::new(Rules::new(options, material)),
             // If tickets are unavailable, only the session cache can avoid full handshakes.
             tickets: ring::Ticketer::new().ok(),
             sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
-        })
+        }
     }
 
     /// Lets `config` resume the sessions that began with this version of the files.

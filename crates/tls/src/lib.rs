@@ -20,6 +20,7 @@ mod options;
 pub mod peer_address;
 pub mod pem;
 mod public_pem;
+mod revocation;
 mod self_signed;
 pub mod suites;
 #[cfg(test)]

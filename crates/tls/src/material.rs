@@ -9,9 +9,9 @@ use super::TlsOptions;
 use super::handshake::HandshakeKey;
 use super::keys::PrivateKey;
 use super::pem::Pem;
-use super::x509::{self, Certificate};
+use super::revocation::Revocations;
+use super::x509::Certificate;
 use rustls::sign::CertifiedKey;
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -23,17 +23,16 @@ pub struct Material {
     /// The certificate and key presented on outgoing connections.
     pub client: Option<Arc<CertifiedKey>>,
     /// The certificates of the trusted CA file, if there is one.
-    pub trusted: Option<Vec<Certificate>>,
+    pub trusted: Option<Arc<[Certificate]>>,
     /// The system's trust store. It is large and rarely needed, so it is read on first use.
     system: OnceLock<Vec<Certificate>>,
-    /// Revoked serial numbers in hexadecimal. As in etcd, they apply regardless of the issuer.
-    pub revoked: BTreeSet<String>,
+    pub revoked: Revocations,
 }
 
 impl Material {
     /// The certificates of the trusted CA file or, without one, of the system's trust store.
     pub fn trusted(&self) -> &[Certificate] {
-        self.trusted.as_ref().unwrap_or_else(|| {
+        self.trusted.as_deref().unwrap_or_else(|| {
             self.system.get_or_init(|| {
                 let all = rustls_native_certs::load_native_certs().certs;
                 all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
@@ -47,30 +46,49 @@ pub type Load<'a> = &'a dyn Fn(&Path) -> Result<Vec<u8>, String>;
 
 /// Reads all files. An error names the file.
 pub fn read(options: &TlsOptions) -> Result<Material, String> {
-    read_with(options, &|path| {
-        std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
-    })
+    read_with(options, &from_disk)
 }
 
 pub fn read_with(options: &TlsOptions, load: Load<'_>) -> Result<Material, String> {
+    let (server, client) = pairs(options, load)?;
+    let revoked = revoked(options, load)?;
+    let trusted = options.trusted_ca_file.as_deref().map(|path| trusted(path, load)).transpose()?;
+    Ok(Material { server, client, trusted, system: OnceLock::new(), revoked })
+}
+
+/// Reads all files again, and also returns the errors. Only a part that fails is taken from
+/// `previous`, so that a half-done renewal does not hold up a revocation.
+pub fn read_again(options: &TlsOptions, previous: &Material) -> (Material, Vec<String>) {
+    let pairs = pairs(options, &from_disk);
+    let revoked = revoked(options, &from_disk);
+    let trusted =
+        options.trusted_ca_file.as_deref().map(|path| trusted(path, &from_disk)).transpose();
+
+    let errors = [pairs.as_ref().err(), revoked.as_ref().err(), trusted.as_ref().err()];
+    let errors = errors.into_iter().flatten().cloned().collect();
+
+    let (server, client) =
+        pairs.unwrap_or_else(|_| (previous.server.clone(), previous.client.clone()));
+    let revoked = revoked.unwrap_or_else(|_| previous.revoked.clone());
+    let trusted = trusted.unwrap_or_else(|_| previous.trusted.clone());
+    (Material { server, client, trusted, system: OnceLock::new(), revoked }, errors)
+}
+
+fn from_disk(path: &Path) -> Result<Vec<u8>, String> {
+    std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
+}
+
+type Pair = Option<Arc<CertifiedKey>>;
+
+/// Reads the certificates and keys for incoming and for outgoing connections.
+fn pairs(options: &TlsOptions, load: Load<'_>) -> Result<(Pair, Pair), String> {
     let server = pair(options.cert_file.as_deref(), options.key_file.as_deref(), load)?;
     let (certificate, key) = (&options.client_cert_file, &options.client_key_file);
     let client = pair(certificate.as_deref(), key.as_deref(), load)?;
-    let revoked = options.crl_file.as_deref().map(|path| revoked(path, load)).transpose()?;
-    Ok(Material {
-        client: client.or_else(|| server.clone()),
-        server,
-        trusted: options.trusted_ca_file.as_deref().map(|path| trusted(path, load)).transpose()?,
-        system: OnceLock::new(),
-        revoked: revoked.unwrap_or_default(),
-    })
+    Ok((server.clone(), client.or(server)))
 }
 
-fn pair(
-    certificate: Option<&Path>,
-    key: Option<&Path>,
-    load: Load<'_>,
-) -> Result<Option<Arc<CertifiedKey>>, String> {
+fn pair(certificate: Option<&Path>, key: Option<&Path>, load: Load<'_>) -> Result<Pair, String> {
     let (certificate, key) = match (certificate, key) {
         (None, None) => return Ok(None),
         (Some(certificate), Some(key)) => (certificate, key),
@@ -123,7 +141,7 @@ fn read_pem(path: &Path, load: Load<'_>) -> Result<Pem, String> {
 
 /// Reads the trusted CA file. As in etcd, a certificate is trusted whatever its PEM label. Keys and
 /// other blocks are ignored.
-fn trusted(path: &Path, load: Load<'_>) -> Result<Vec<Certificate>, String> {
+fn trusted(path: &Path, load: Load<'_>) -> Result<Arc<[Certificate]>, String> {
     let pem = read_pem(path, load)?;
     let mut all = Vec::new();
     for (index, block) in pem.blocks.iter().enumerate() {
@@ -135,13 +153,12 @@ fn trusted(path: &Path, load: Load<'_>) -> Result<Vec<Certificate>, String> {
             Err(_) => {}
         }
     }
-    if all.is_empty() { Err(in_file(path)(pem.missing("certificate"))) } else { Ok(all) }
+    if all.is_empty() { Err(in_file(path)(pem.missing("certificate"))) } else { Ok(all.into()) }
 }
 
-/// Reads a revocation list in PEM or DER form.
-fn revoked(path: &Path, load: Load<'_>) -> Result<BTreeSet<String>, String> {
-    let bytes = load(path)?;
-    let pem = Pem::parse(&bytes);
-    let block = pem.blocks.iter().find(|block| block.label == "X509 CRL");
-    x509::revoked_serials(block.map_or(&bytes, |block| &block.der)).map_err(in_file(path))
+fn revoked(options: &TlsOptions, load: Load<'_>) -> Result<Revocations, String> {
+    match &options.crl_file {
+        Some(path) => Revocations::parse(&load(path)?).map_err(in_file(path)),
+        None => Ok(Revocations::default()),
+    }
 }

@@ -17,7 +17,7 @@ pub struct TlsOptions {
     /// PEM file with the trusted CAs. Without it, the system's trust store is used. Setting it also
     /// makes client certificates mandatory.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Certificate revocation list, in PEM or DER format.
+    /// File with one or more certificate revocation lists, in PEM or DER format.
     pub crl_file: Option<PathBuf>,
     /// Whether clients must present a trusted certificate. On client ports, its common name then
     /// identifies the user.
@@ -45,6 +45,11 @@ impl TlsOptions {
     /// Whether TLS is enabled.
     pub fn is_enabled(&self) -> bool {
         self.auto || self.cert_file.is_some()
+    }
+
+    /// Whether clients must present a certificate. As in etcd, a trusted CA file implies this.
+    pub fn requires_client_certificate(&self) -> bool {
+        self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 
     /// Returns a copy of these options with the certificate files filled in, if `auto` is set. The

@@ -26,7 +26,7 @@ pub struct Pem {
     /// The labels of blocks that were skipped because they are truncated or not base64.
     pub damaged: Vec<String>,
     /// Whether a BEGIN marker was ignored because it does not start its line.
-    has_misplaced_marker: bool,
+    pub(crate) has_misplaced_marker: bool,
 }
 
 impl Pem {

@@ -3,7 +3,7 @@
 use crate::certificate::RejectReason;
 use crate::keys::PublicKey;
 use crate::verify::Rules;
-use crate::x509::{Certificate, Usage, chain, revoked_serials};
+use crate::x509::{Certificate, RevocationList, Usage, chain};
 use crate::{TlsOptions, material};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, GeneralSubtree,
@@ -197,7 +197,7 @@ fn a_revocation_list_yields_every_serial_number() {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let list = list.signed_by(&Subject::ca("ca").issuer()).unwrap();
-        Vec::from_iter(revoked_serials(list.der()).unwrap())
+        Vec::from_iter(RevocationList::parse(list.der()).unwrap().0.serials)
     };
     assert_eq!(serials(&[1, 0x80, 0xabc]), ["01", "0abc", "80"]);
     assert!(serials(&[]).is_empty());
@@ -207,7 +207,7 @@ fn a_revocation_list_yields_every_serial_number() {
 fn accepted_chains_are_cached_until_they_expire() {
     let (ca, options) = (Subject::ca("ca"), TlsOptions::default());
     let mut material = material::read(&options).expect("there are no files");
-    material.trusted = Some(vec![ca.self_signed()]);
+    material.trusted = Some([ca.self_signed()].into());
     let rules = Rules::new(&options, material);
     let check = |leaf: &Certificate, at| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(year(at).unsigned_abs()));

@@ -41,7 +41,7 @@ impl Rejection {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Accepted {
     leaf: Arc<Certificate>,
     /// The period in which all certificates from the leaf to the trusted CA are valid, in seconds
@@ -65,7 +65,7 @@ pub struct Rules {
 impl Rules {
     /// Creates the rules for verifying certificates, from the TLS options and the parsed TLS files.
     pub fn new(options: &TlsOptions, material: Material) -> Rules {
-        let trusted = material.trusted.iter().flatten();
+        let trusted = material.trusted.as_deref().unwrap_or_default().iter();
         let hints = trusted.map(|it| it.subject.der.clone().into()).collect();
         Rules { options: options.clone(), material, hints, accepted: Mutex::default() }
     }
@@ -75,9 +75,9 @@ impl Rules {
         &self.material
     }
 
-    /// Whether clients must present a certificate. As in etcd, a trusted CA file implies this.
+    /// Whether clients must present a certificate.
     pub fn requires_client_certificate(&self) -> bool {
-        self.options.client_cert_auth || self.options.trusted_ca_file.is_some()
+        self.options.requires_client_certificate()
     }
 
     /// Checks a presented chain, leaf first, and returns the leaf.
@@ -87,6 +87,25 @@ impl Rules {
         usage: Usage,
         now: UnixTime,
     ) -> Result<Arc<Certificate>, Box<Rejection>> {
+        self.accept(presented, usage, now).map(|accepted| accepted.leaf)
+    }
+
+    /// Like `check`, but returns until when the verdict holds, in seconds since the Unix epoch.
+    pub fn valid_until(
+        &self,
+        presented: &[&[u8]],
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<u64, Box<Rejection>> {
+        self.accept(presented, usage, now).map(|accepted| accepted.period.end().unsigned_abs())
+    }
+
+    fn accept(
+        &self,
+        presented: &[&[u8]],
+        usage: Usage,
+        now: UnixTime,
+    ) -> Result<Accepted, Box<Rejection>> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let mut hash = digest::Context::new(&digest::SHA256);
         hash.update(&[usage as u8]);
@@ -97,7 +116,7 @@ impl Rules {
         let key = hash.finish().as_ref().to_vec();
         let cache = || self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = cache().get(&key).filter(|known| known.period.contains(&now)) {
-            return Ok(known.leaf.clone());
+            return Ok(known.clone());
         }
 
         let first =
@@ -106,13 +125,13 @@ impl Rules {
             .map_err(|it| Rejection::new(None, RejectReason::Invalid(it)))?;
         let period = self.verify(&leaf, &presented[1..], usage, now);
         let period = period.map_err(|why| Rejection::new(Some(&leaf), why))?;
-        let leaf = Arc::new(leaf);
+        let accepted = Accepted { leaf: Arc::new(leaf), period };
         let mut cache = cache();
         if cache.len() >= ACCEPTED_MAX {
             cache.clear();
         }
-        cache.insert(key, Accepted { leaf: leaf.clone(), period });
-        Ok(leaf)
+        cache.insert(key, accepted.clone());
+        Ok(accepted)
     }
 
     fn verify(
@@ -136,7 +155,7 @@ impl Rules {
             )));
         }
         let period = chain::verify(leaf, &rest, self.material.trusted(), usage, now)?;
-        if presented().any(|it| self.material.revoked.contains(&it.serial)) {
+        if presented().any(|it| self.material.revoked.contains(it)) {
             return Err(RejectReason::Revoked);
         }
         let (names, hosts) = (&self.options.allowed_cns, &self.options.allowed_hostnames);

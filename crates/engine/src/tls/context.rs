@@ -1,6 +1,7 @@
 //! Runs the TLS handshakes on a member's client ports or peer ports, and logs the failed
 //! handshakes.
 
+use super::open_connections::OpenConnections;
 pub use super::port::{Port, linger};
 use super::stream::{AcceptedConnection, Peekable, Secure, Stream};
 use crate::io::sockets::{Origin, Socket};
@@ -28,7 +29,8 @@ pub struct TlsContext {
     options: TlsOptions,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
-    files: Files,
+    files: Arc<Files>,
+    connections: Arc<OpenConnections>,
     lines: LogLimiter,
     reverse_dns: Option<ReverseDns>,
 }
@@ -48,8 +50,6 @@ impl TlsContext {
         port: Port,
         reverse_dns: Option<ReverseDns>,
     ) -> Result<Arc<TlsContext>, String> {
-        let versions = suites::versions(options)?;
-        let provider = suites::provider(options)?;
         if !options.allowed_cns.is_empty() && !options.allowed_hostnames.is_empty() {
             return Err(format!(
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns={:?}, hostnames={:?})",
@@ -62,10 +62,7 @@ impl TlsContext {
                         client certificate auth or auto TLS"
                 .into());
         }
-        let files = Files::open(options, &provider)?;
-        let lines = LogLimiter::default();
-        let options = options.clone();
-        Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
+        TlsContext::new(options, port, Files::open(options)?, reverse_dns)
     }
 
     /// Like `open`, but `load` supplies the contents of the files that `options` names.
@@ -75,15 +72,37 @@ impl TlsContext {
         port: Port,
         load: &dyn Fn(&std::path::Path) -> Result<Vec<u8>, String>,
     ) -> Result<Arc<TlsContext>, String> {
-        let (versions, provider) = (suites::versions(options)?, suites::provider(options)?);
-        let files = Files::fixed(options, &provider, load)?;
-        let (options, lines, reverse_dns) = (options.clone(), LogLimiter::default(), None);
-        Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
+        TlsContext::new(options, port, Files::fixed(options, load)?, None)
+    }
+
+    fn new(
+        options: &TlsOptions,
+        port: Port,
+        files: Files,
+        reverse_dns: Option<ReverseDns>,
+    ) -> Result<Arc<TlsContext>, String> {
+        let files = Arc::new(files);
+        Ok(Arc::new(TlsContext {
+            port,
+            options: options.clone(),
+            versions: suites::versions(options)?,
+            provider: suites::provider(options)?,
+            connections: OpenConnections::new(files.clone()),
+            files,
+            lines: LogLimiter::default(),
+            reverse_dns,
+        }))
     }
 
     /// Returns whether a caller needs a trusted certificate.
     pub(super) fn requires_client_certificate(&self) -> bool {
         self.files.current().rules.requires_client_certificate()
+    }
+
+    /// Returns whether a caller's common name identifies a user. As in etcd, that takes the option
+    /// `client_cert_auth`, although a trusted CA file alone makes certificates mandatory.
+    pub fn names_users(&self) -> bool {
+        self.options.client_cert_auth
     }
 
     /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
@@ -147,12 +166,26 @@ impl TlsContext {
             linger(stream).await;
             return None;
         }
-        let stream = Stream::Secure(Box::new(Peekable::new(Secure::from(stream))));
-        // As in etcd, the certificate's common name identifies a user only on a client port, and
-        // only if the option `client_cert_auth` is set.
-        let names = self.port == Port::Clients && self.options.client_cert_auth;
-        let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
+
+        let mut stream = Secure::new(stream.into());
+        if let Some(summary) = &summary
+            && let Err(error) = self.keep_checking(&mut stream, Usage::Client, from.to_string())
+        {
+            self.reject(from, summary, &error.to_string());
+            return None;
+        }
+
+        let stream = Stream::Secure(Box::new(Peekable::new(stream)));
+        let is_client = self.port == Port::Clients;
+        let common_name = summary.filter(|_| is_client).map(|summary| summary.common_name);
         Some(AcceptedConnection { stream, common_name, server_name })
+    }
+
+    /// Makes `stream` fail once the other end's certificate is no longer accepted.
+    fn keep_checking(&self, stream: &mut Secure, usage: Usage, remote: String) -> io::Result<()> {
+        let chain = stream.session.get_ref().1.peer_certificates().unwrap_or_default();
+        stream.permit = Some(self.connections.add(chain, usage, remote)?);
+        Ok(())
     }
 
     fn server_config(
@@ -174,6 +207,21 @@ impl TlsContext {
 
     /// Runs the client side of a handshake. The server's certificate must be valid for `host`.
     pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
+        let stream = self.connect(socket, host).await?;
+        Ok(Stream::Secure(Box::new(Peekable::new(stream))))
+    }
+
+    /// Like `dial`, but the connection ends once the server's certificate is no longer accepted.
+    pub(super) async fn dial_peer(&self, socket: Socket, host: &str) -> io::Result<Stream> {
+        let mut stream = self.connect(socket, host).await?;
+        // No CA vouches for a self-signed certificate, so there is no verdict that could change.
+        if !self.options.auto {
+            self.keep_checking(&mut stream, Usage::Server, host.to_string())?;
+        }
+        Ok(Stream::Secure(Box::new(Peekable::new(stream))))
+    }
+
+    async fn connect(&self, socket: Socket, host: &str) -> io::Result<Secure> {
         let active = self.files.current();
         // Certificates never include the zone of an IPv6 address.
         let host = crate::types::url::without_zone(host);
@@ -199,9 +247,7 @@ impl TlsContext {
         let connected =
             TlsConnector::from(Arc::new(config)).connect(name, Peekable::new(socket)).await;
         let error = match connected {
-            Ok(stream) => {
-                return Ok(Stream::Secure(Box::new(Peekable::new(Secure::from(stream)))));
-            }
+            Ok(stream) => return Ok(Secure::new(stream.into())),
             Err(error) => error,
         };
         let Some(Rejection { summary, why }) = verifier.refused() else {

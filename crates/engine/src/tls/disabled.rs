@@ -21,7 +21,7 @@ impl TlsContext {
         match self.0 {}
     }
 
-    pub(super) async fn dial(&self, _: Socket, _: &str) -> std::io::Result<Stream> {
+    pub(super) async fn dial_peer(&self, _: Socket, _: &str) -> std::io::Result<Stream> {
         match self.0 {}
     }
 }

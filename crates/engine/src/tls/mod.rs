@@ -3,6 +3,7 @@
 //!
 //! - Changed certificate files take effect with the next handshake. Unusable files never replace
 //!   working ones.
+//! - An open connection ends once the other end's certificate is no longer accepted.
 //! - A rejected connection is logged on one line, with the certificate's subject and serial number
 //!   and the reason.
 //! - A client that sends nothing is disconnected after a timeout.
@@ -20,7 +21,11 @@ pub mod context;
 #[cfg(not(feature = "tls"))]
 mod disabled;
 pub mod net;
+#[cfg(feature = "tls")]
+mod open_connections;
 mod port;
+#[cfg(feature = "tls")]
+mod secure;
 pub mod stream;
 #[cfg(all(test, feature = "tls"))]
 mod tests;

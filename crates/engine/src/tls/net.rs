@@ -150,7 +150,7 @@ impl Net for PeerNet {
             let side = side?;
             let socket = sockets::dial(&place).await?;
             let Some(side) = side else { return Ok(connection(socket, addr)) };
-            let stream = side.dial(socket, &host(&place)).await?;
+            let stream = side.dial_peer(socket, &host(&place)).await?;
             Ok(connection(stream, addr))
         })
     }

@@ -1,5 +1,7 @@
 //! Established connections, plain or TLS, including the bytes already read to detect the protocol.
 
+#[cfg(feature = "tls")]
+pub use super::secure::Secure;
 use crate::io::sockets::Socket;
 use bytes::{Buf as _, BytesMut};
 #[cfg(feature = "tls")]
@@ -98,10 +100,6 @@ pub enum Stream {
     Inside(Peekable<DuplexStream>),
 }
 
-/// The client or server end of a TLS connection.
-#[cfg(feature = "tls")]
-pub type Secure = tokio_rustls::TlsStream<Peekable<Socket>>;
-
 impl Stream {
     /// Waits for more bytes without consuming them; see [`Peekable::peek`].
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
@@ -198,7 +196,7 @@ impl AsyncWrite for Stream {
 pub struct AcceptedConnection {
     /// The connection's byte stream.
     pub stream: Stream,
-    /// The common name of the verified client certificate, if client certificate auth is enabled.
+    /// The common name of the verified client certificate, on a client port.
     pub common_name: Option<String>,
     /// The server name that the client requested through SNI, if any.
     pub server_name: Option<String>,

@@ -1,6 +1,6 @@
 //! The X.509 part of the fuzz target `certificate`.
 
-use super::{Certificate, Usage, chain, revoked_serials};
+use super::{Certificate, RevocationList, Usage, chain};
 use crate::certificate::CertificateSummary;
 use crate::keys::{PublicKey, Scheme};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -14,7 +14,7 @@ const NOW: i64 = 1_767_225_600;
 /// The certificates are verified a second time with valid signatures, which a fuzzer cannot find,
 /// so that it reaches the checks of constraints and policies.
 pub fn fuzz_chain(values: &[Vec<u8>]) -> bool {
-    let lists = values.iter().filter(|der| revoked_serials(der).is_ok()).count();
+    let lists = values.iter().filter(|der| RevocationList::parse(der).is_ok()).count();
     let mut all: Vec<_> = values.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
     verify(&all);
     let key = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a seed of 32 bytes");

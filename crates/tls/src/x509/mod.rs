@@ -116,22 +116,35 @@ impl Certificate {
     }
 }
 
-/// Returns the serial numbers in a DER revocation list. As in etcd, the list's issuer, signature
-/// and dates are not checked.
-pub fn revoked_serials(der: &[u8]) -> Result<BTreeSet<String>, String> {
-    let malformed = |error| format!("malformed certificate revocation list: {error}");
-    let (_, list) =
-        CertificateRevocationList::from_der(der).map_err(describe).map_err(malformed)?;
-    let serials: Vec<_> = list.iter_revoked_certificates().map(|it| it.raw_serial()).collect();
-    // x509-parser silently stops at the first entry that it cannot decode, so compare the number
-    // that it returned with the number in the DER. The entries are in the third SEQUENCE, after the
-    // signature algorithm and the issuer.
-    let fields = children(list.tbs_cert_list.as_ref()).unwrap_or_default();
-    let entries = fields.iter().filter(|field| field.tag().0 == 16).nth(2);
-    if entries.map_or(Some(0), |it| Some(elements(it.data)?.len())) != Some(serials.len()) {
-        return Err(malformed(format!("entry {} is not valid DER", serials.len() + 1)));
+/// A certificate revocation list. As in etcd, its signature and its dates are not checked.
+#[derive(Clone, Debug)]
+pub struct RevocationList {
+    /// The DER encoding of the issuer's name.
+    pub issuer: Vec<u8>,
+    /// The revoked serial numbers, in the form of `Certificate::serial`.
+    pub serials: BTreeSet<String>,
+}
+
+impl RevocationList {
+    /// Parses the list at the start of `der`. Also returns the bytes that follow it.
+    pub fn parse(der: &[u8]) -> Result<(RevocationList, &[u8]), String> {
+        let malformed = |error| format!("malformed certificate revocation list: {error}");
+        let (rest, list) =
+            CertificateRevocationList::from_der(der).map_err(describe).map_err(malformed)?;
+        let serials: Vec<_> = list.iter_revoked_certificates().map(|it| it.raw_serial()).collect();
+
+        // x509-parser silently stops at the first entry that it cannot decode, so compare the number
+        // that it returned with the number in the DER. The entries are in the third SEQUENCE, after the
+        // signature algorithm and the issuer.
+        let fields = children(list.tbs_cert_list.as_ref()).unwrap_or_default();
+        let entries = fields.iter().filter(|field| field.tag().0 == 16).nth(2);
+        if entries.map_or(Some(0), |it| Some(elements(it.data)?.len())) != Some(serials.len()) {
+            return Err(malformed(format!("entry {} is not valid DER", serials.len() + 1)));
+        }
+
+        let issuer = list.issuer().as_raw().to_vec();
+        Ok((RevocationList { issuer, serials: serials.into_iter().map(serial).collect() }, rest))
     }
-    Ok(serials.into_iter().map(serial).collect())
 }
 
 fn serial(bytes: &[u8]) -> String {
