@@ -86,9 +86,7 @@ pub mod paths {
         }
         #[deprecated]
         pub mod naming {
-            pub use crate::api::routing::keyspace_selection::{
-                KEYSPACE_HEADER, LEFT_OUT_HEADER, Naming, domain,
-            };
+            pub use crate::api::routing::keyspace_selection::{KEYSPACE_HEADER, LEFT_OUT_HEADER};
         }
         #[deprecated]
         pub mod password {
@@ -767,14 +765,6 @@ mod services {
     delegate!(v3lockpb::lock_server::Lock, lock::LockService);
 }
 
-impl crate::api::routing::keyspace_selection::Naming {
-    #[doc(hidden)]
-    #[deprecated(note = "use `keyspace_url`")]
-    pub fn within(&self, b: &str, c: &str) -> Option<String> {
-        Self::keyspace_url(self, b, c)
-    }
-}
-
 impl crate::member::NodeHandle {
     #[doc(hidden)]
     #[deprecated(note = "use `run_wake_queue`")]
@@ -1100,6 +1090,7 @@ mod wrappers {
         #[derive(Clone, Debug, PartialEq, Eq)]
         RootCommand <=> ClusterCommand {
             PublishMember = PublishMember { id: NodeId, name: String, client_urls: Vec<String>, incarnation: Incarnation };
+            PublishDomain = PublishDomain { id: NodeId, domain: Option<String> };
             CreateKeyspace = CreateGroup { name: String, quota_bytes: u64 };
             CreateToLoad = CreateToLoad { name: String, quota_bytes: u64, load: LoadId };
             KeyspaceLoaded = GroupLoaded { group: GroupId };
@@ -1198,7 +1189,7 @@ mod wrappers {
 
     impl From<&ClusterState> for RootState {
         fn from(new: &ClusterState) -> RootState {
-            let ClusterState { members, removed, departing, catalogue, downgrade, version } =
+            let ClusterState { members, removed, departing, catalogue, downgrade, version, .. } =
                 new.clone();
             RootState { members, removed, departing, catalogue, downgrade, version }
         }
@@ -1207,7 +1198,15 @@ mod wrappers {
         fn from(old: &RootState) -> ClusterState {
             let RootState { members, removed, departing, catalogue, downgrade, version } =
                 old.clone();
-            ClusterState { members, removed, departing, catalogue, downgrade, version }
+            ClusterState {
+                members,
+                removed,
+                departing,
+                catalogue,
+                downgrade,
+                version,
+                ..Default::default()
+            }
         }
     }
     impl AsRef<BTreeMap<NodeId, Member>> for RootState {

@@ -1,19 +1,23 @@
 //! The entry point for every client request. A [`Front`] holds the services of one keyspace.
 //!
-//! `routes` finds the request's keyspace, `rpc` admits the request and calls the service, and
-//! `response` follows the response to its end. Requests that are not gRPC go to `http_endpoints`.
+//! `entry` screens the request and selects its keyspace, `routes` finds where that is served, `rpc`
+//! admits the request and calls the service, and `response` follows the response to its end. Requests
+//! that are not gRPC go to `http_endpoints`, and those on a peer port to `peer_port`.
 //!
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
 //! the path identifies the service, so a put pays for nothing else.
 
 mod deadline;
+mod entry;
 pub mod http_endpoints;
 mod http_options;
+mod peer_port;
 mod response;
 mod routes;
 mod rpc;
 mod setup;
 mod stream_end;
+mod web_pages;
 
 pub use response::{CountedBody, ResponseFuture};
 pub use setup::Setup;

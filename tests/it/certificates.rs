@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
-fn config(authority: &Path, own: Option<&Pair>, protocol: &str) -> Arc<ClientConfig> {
+pub fn config(authority: &Path, own: Option<&Pair>, protocol: &str) -> Arc<ClientConfig> {
     #[expect(deprecated, reason = "warns that ring has no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();

@@ -1,5 +1,7 @@
 //! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
+mod foreign_pages;
+
 use crate::diagnostics::verdict::{IGNORED, Verdict, two_leaders};
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get};
 use crate::http_client::HttpClient;
@@ -30,7 +32,8 @@ impl Browser {
         let web = HttpClient::new(&format!("127.0.0.1:{port}"));
         let mut browser = Browser { driver, web, session: String::new() };
         wait::until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
-        let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,900"];
+        let names = "--host-resolver-rules=MAP *.test 127.0.0.1";
+        let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,900", names];
         let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
         let answer = browser.request("", &options);
         browser.session = format!("/{}", answer["sessionId"].as_str().expect("a session"));
@@ -331,9 +334,16 @@ fn axes_names_values_and_a_lost_source_are_readable(browser: &Browser) {
 }
 
 fn two_leaders_are_not_shown_as_healthy(browser: &Browser) {
-    let cluster = two_leaders();
+    let mut cluster = two_leaders();
     let second = cluster.members[1].client();
     browser.go(&format!("http://{second}/console"));
+    browser.shows(&["1 problem", "does not know this page as a member of its cluster"]);
+
+    // To the member that has started a cluster of its own, the page is a foreign one.
+    let first = &mut cluster.members[0];
+    first.kill();
+    first.add_flag(&format!("--cors=http://{second}"));
+    first.start();
     browser.shows(&["there are 2 leaders", "the member lists differ"]);
     browser.agrees_with(|| Verdict::of(&second, &[]));
     assert!(!browser.text().contains("Healthy"));

@@ -399,7 +399,7 @@ fn a_certificate_is_a_user_of_the_keyspace_that_it_names() {
         )
     };
     assert_eq!(get_as(2, "root@a", "a").code, 0);
-    get_as(3, "root@a", "b").fails("user name is empty");
+    get_as(3, "root@a", "b").fails("names two keyspaces");
     // A certificate with the plain common name `root`, rather than `root@a`, authenticates only in
     // the default keyspace.
     get_as(4, "root", "a").fails("user name is empty");

@@ -24,6 +24,7 @@ mod corpus;
 mod counters;
 mod damage;
 mod diagnostics;
+mod entry_points;
 mod errors;
 mod etcd_migration;
 mod etcdctl;

@@ -6,12 +6,20 @@ use rcgen::{
     RevokedCertParams, date_time_ymd,
 };
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// The paths of a certificate and its private key.
 #[derive(Clone, Debug)]
 pub struct Pair {
     pub certificate: PathBuf,
     pub key: PathBuf,
+}
+
+impl Pair {
+    fn write(&self, (certificate, key): (String, String)) {
+        std::fs::write(&self.certificate, certificate).expect("written");
+        std::fs::write(&self.key, key).expect("written");
+    }
 }
 
 /// The contents of a certificate to issue. `years` is the start and the end of its validity.
@@ -50,12 +58,16 @@ impl CertificateAuthority {
 
     /// Returns a new certificate and its private key, both as PEM.
     pub fn make(&self, subject: &Subject<'_>) -> (String, String) {
+        self.make_until(subject, date_time_ymd(subject.years.1, 1, 1).into())
+    }
+
+    fn make_until(&self, subject: &Subject<'_>, end: SystemTime) -> (String, String) {
         let hosts: Vec<String> = subject.hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).expect("hosts");
         params.distinguished_name.push(DnType::CommonName, subject.name);
         params.serial_number = Some(subject.serial.into());
         params.not_before = date_time_ymd(subject.years.0, 1, 1);
-        params.not_after = date_time_ymd(subject.years.1, 1, 1);
+        params.not_after = end.into();
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate().expect("a key");
@@ -64,18 +76,21 @@ impl CertificateAuthority {
     }
 
     pub fn issue(&self, subject: &Subject<'_>) -> Pair {
+        self.issue_until(subject, date_time_ymd(subject.years.1, 1, 1).into())
+    }
+
+    /// Like `issue`, but the certificate expires at `end`.
+    pub fn issue_until(&self, subject: &Subject<'_>, end: SystemTime) -> Pair {
         let file =
             |kind: &str| self.dir.join(format!("{}-{}.{kind}", subject.name, subject.serial));
         let pair = Pair { certificate: file("crt"), key: file("key") };
-        self.renew(&pair, subject);
+        pair.write(self.make_until(subject, end));
         pair
     }
 
     /// Overwrites the files of `pair` with a new certificate and key.
     pub fn renew(&self, pair: &Pair, subject: &Subject<'_>) {
-        let (certificate, key) = self.make(subject);
-        std::fs::write(&pair.certificate, certificate).expect("written");
-        std::fs::write(&pair.key, key).expect("written");
+        pair.write(self.make(subject));
     }
 
     /// Returns a certificate revocation list (PEM) for these serial numbers.

@@ -9,8 +9,10 @@ use super::proxy::Proxy;
 use super::{BAD_CONNECTION, Failure, text};
 use crate::common::dns_srv;
 use crate::common::go_duration::nanos_or_zero;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{ArgAction, Args};
 use hyper_util::rt::TokioIo;
+use quorate::api::monitoring::keyspace_series::are_withheld;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::quorate::KeyspaceListRequest;
@@ -302,6 +304,15 @@ impl Connection {
         }
     }
 
+    fn user_and_password(&self) -> Option<(String, String)> {
+        let Secret(user) = self.user.as_ref()?;
+        Some(match (&self.password, user.split_once(':')) {
+            (Some(Secret(password)), _) => (user.clone(), password.clone()),
+            (None, Some((name, password))) => (name.to_string(), password.to_string()),
+            (None, None) => (user.clone(), String::new()),
+        })
+    }
+
     /// If credentials were given, authenticates, so that each request carries the auth token.
     async fn authenticate_channel(
         &self,
@@ -314,12 +325,7 @@ impl Connection {
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
         }
-        let Some(Secret(user)) = &self.user else { return Ok(client_channel) };
-        let (name, password) = match (&self.password, user.split_once(':')) {
-            (Some(Secret(password)), _) => (user.clone(), password.clone()),
-            (None, Some((name, password))) => (name.to_string(), password.to_string()),
-            (None, None) => (user.clone(), String::new()),
-        };
+        let Some((name, password)) = self.user_and_password() else { return Ok(client_channel) };
         let request = pb::AuthenticateRequest { name, password };
         match AuthClient::new(client_channel.clone()).authenticate(request).await {
             Ok(response) => token(&response.into_inner().token),
@@ -436,10 +442,48 @@ impl Connection {
         self.http_get_with(endpoint, path, None).await
     }
 
+    /// Fetches a member's `/metrics`, with the series of named keyspaces if the user may see them.
+    pub async fn metrics(&self, endpoint: &str) -> Result<String, Failure> {
+        let page = self.http_get(endpoint, "/metrics").await?;
+        Ok(self.complete_metrics(endpoint, page).await)
+    }
+
+    /// Fetches `page` again with the user's credentials, if the member has withheld some series. It
+    /// sends the password instead of logging in, which would need a quorum.
+    pub async fn complete_metrics(&self, endpoint: &str, page: String) -> String {
+        // The users of a named keyspace are unknown to the member's page.
+        let is_tenant =
+            self.keyspace.as_deref().is_some_and(|it| !["", DEFAULT_KEYSPACE].contains(&it));
+        if is_tenant || !are_withheld(&page) {
+            return page;
+        }
+
+        let authorization = match (&self.auth_jwt_token, self.user_and_password()) {
+            (Some(Secret(token)), _) if header_value(token).is_ok() => token.clone(),
+            (None, Some((user, password))) => {
+                format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
+            }
+            _ => return page,
+        };
+        let header = format!("Authorization: {authorization}\r\n");
+        self.http_request(endpoint, "/metrics", &header, None).await.unwrap_or(page)
+    }
+
     pub(crate) async fn http_get_with(
         &self,
         endpoint: &str,
         path: &str,
+        pems: Pems<'_>,
+    ) -> Result<String, Failure> {
+        self.http_request(endpoint, path, "", pems).await
+    }
+
+    /// `headers` has complete lines, each with its line break.
+    async fn http_request(
+        &self,
+        endpoint: &str,
+        path: &str,
+        headers: &str,
         pems: Pems<'_>,
     ) -> Result<String, Failure> {
         // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. Although this is a client
@@ -452,7 +496,7 @@ impl Connection {
         };
         let read = async {
             let mut stream = connect.call(Uri::default()).await?.into_inner();
-            let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+            let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n{headers}\r\n");
             stream.write_all(request.as_bytes()).await?;
             let mut text = String::new();
             stream.take(PAGE_BYTES_MAX).read_to_string(&mut text).await?;

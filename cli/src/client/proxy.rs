@@ -30,6 +30,12 @@ impl Proxy {
         let exempt = read("NO_PROXY").or(read("no_proxy")).unwrap_or_default();
         match (target, read("HTTPS_PROXY").or(read("https_proxy"))) {
             (SocketAddress::Tcp(target), Some(url)) if !is_exempt(target, &exempt) => {
+                if url.to_ascii_lowercase().starts_with("https://") && url.contains('@') {
+                    return Err("HTTPS_PROXY has a password and the scheme https, but the proxy is \
+                                reached without TLS; to send the password in plain text, write http://"
+                        .to_string());
+                }
+
                 // Do not quote the value, which may contain a password.
                 let invalid = "HTTPS_PROXY does not have the form http://[USER:PASSWORD@]HOST:PORT";
                 Ok(Some(Proxy::new(&url, target).ok_or(invalid)?))

@@ -44,7 +44,11 @@ async fn probe(connection: &Connection, endpoint: &str, detail: Detail) -> Endpo
     let limit = connection.dial_timeout.max(connection.scaled(PROBE_TIMEOUT));
     let metrics = async {
         let page = timeout(limit, connection.http_get(endpoint, "/metrics")).await;
-        page.ok().and_then(Result::ok).unwrap_or_default()
+        let page = page.ok().and_then(Result::ok).unwrap_or_default();
+        match detail {
+            Detail::Members => page,
+            Detail::Full => connection.complete_metrics(endpoint, page).await,
+        }
     };
 
     let status = async {

@@ -134,6 +134,13 @@ fn tls_config(
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
     let side = TlsContext::open_with_reverse_dns(&options, port, Some(super::reverse_dns::names))
         .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
+    if options.client_cert_auth && options.trusted_ca_file.is_none() {
+        return Err(format!(
+            "--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: otherwise every public CA \
+             could admit a caller. Set it to the CA that signs your certificates"
+        ));
+    }
+
     let shown = |file: &Option<std::path::PathBuf>| file.clone().unwrap_or_default();
     tracing::info!(
         "cert-file" = %shown(&options.cert_file).display(),

@@ -8,7 +8,7 @@ use quorate::api::connection::server::Server;
 use quorate::api::dispatch::Setup;
 use quorate::api::dispatch::http_endpoints::HttpOptions;
 use quorate::api::monitoring::traces::Tracer;
-use quorate::api::routing::keyspace_selection::Naming;
+use quorate::api::routing::naming::Naming;
 use quorate::api::rpc_table::Counters;
 use quorate::kv::types::command::AlarmKind;
 use quorate::member::{NodeHandle, Running, start};
@@ -101,8 +101,10 @@ async fn serve_clients(
     if config.metrics_extensive {
         shards.iter().for_each(|shard| shard.time());
     }
+    let has_keyspace_ports = !config.listen_keyspace_urls.is_empty();
+    let naming = Arc::new(Naming::new(config.keyspace_domain.clone(), has_keyspace_ports));
     let mut server = {
-        let setup = thread_setup(config, options, &shards, io)?;
+        let setup = thread_setup(config, options, naming.clone(), &shards, io)?;
         let started = process.serve(handle, &shards, &setup);
         started.map_err(|error| format!("cannot serve clients: {error}"))?
     };
@@ -119,9 +121,14 @@ async fn serve_clients(
         io.tasks.spawn("defragment", TaskKind::Shared, Box::pin(defragmented));
         process.report_alive(handle, io).await;
     };
+    let domains = async {
+        naming.exchange_domains(handle).await;
+        pending().await
+    };
     biased_select! {
         () = &mut stop => {},
         () = handle.stopping() => {},
+        () = domains => {},
         () = ready => {},
         () = process.follow_memory_limit(handle, &shards) => {},
     }
@@ -137,6 +144,7 @@ async fn serve_clients(
 fn thread_setup(
     config: &Config,
     options: AuthOptions,
+    naming: Arc<Naming>,
     shards: &Arc<[Arc<Counters>]>,
     io: &Io,
 ) -> Result<impl Fn(Arc<Counters>) -> Setup, String> {
@@ -150,11 +158,12 @@ fn thread_setup(
             .then(|| Arc::new(Semaphore::new(config.concurrent_streams_max as usize))),
     });
     let traces = config.traces.clone().map(|traces| Tracer::start(traces, io)).transpose()?;
-    let naming = Arc::new(Naming { domain: config.keyspace_domain.clone() });
+    let clients_need_certificates = config.client_tls.requires_client_certificate();
 
     Ok(move |counters| Setup {
         http: http.clone(),
         naming: naming.clone(),
+        clients_need_certificates,
         traces: traces.clone(),
         ..Setup::new(options.clone(), counters, shards.clone())
     })

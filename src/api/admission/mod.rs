@@ -4,6 +4,7 @@
 mod attempts;
 pub mod authentication;
 pub(crate) mod in_flight_limits;
+pub(crate) mod metrics_access;
 pub mod password;
 pub(crate) mod redirect;
 pub(crate) mod require_leader;

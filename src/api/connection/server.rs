@@ -102,7 +102,7 @@ pub enum Serves {
     Http,
     /// Only metrics and health checks (`--listen-metrics-urls`).
     Status,
-    /// The HTTP endpoints that a peer port offers to callers other than this cluster's members.
+    /// What a peer port tells callers other than this cluster's members: its health and the members.
     Strangers,
 }
 
@@ -121,6 +121,8 @@ pub struct ConnectionInfo {
     pub serves: Serves,
     pub is_secure: bool,
     /// Common name of the verified client certificate.
+    pub common_name: Option<String>,
+    /// The same name, if it identifies a user (`--client-cert-auth`).
     pub certificate: Option<CertificateName>,
     /// Server name (SNI) from the TLS handshake.
     pub server_name: Option<String>,
@@ -490,6 +492,7 @@ impl<A: RequestHandler> ClientThread<A> {
         let guard = ConnectionGuard(self.open.clone());
         let lines = LineJoiner::new(self.lines.clone());
         let is_relayed = matches!(inbound, Inbound::Member(_));
+        let names_users = self.options.secure.as_ref().is_some_and(|tls| tls.names_users());
         let waits = Waits::of(answer.election_timeout());
         let clock = self.clock.clone();
         let builder = if is_relayed {
@@ -529,11 +532,12 @@ impl<A: RequestHandler> ClientThread<A> {
             };
 
             let is_secure = matches!(stream, Stream::Secure(_));
-            let certificate = common_name.map(CertificateName);
+            let certificate = common_name.clone().filter(|_| names_users).map(CertificateName);
             let (load, originals) = Default::default();
             let via = ConnectionInfo {
                 serves,
                 is_secure,
+                common_name,
                 certificate,
                 server_name,
                 originals,

@@ -43,11 +43,40 @@ export function signOut(scope) {
   for (const item of ['token', 'user']) sessionStorage.removeItem(stored(item, scope));
 }
 
-/** @type {(url: string, body: object, scope: string, signal?: AbortSignal) => Promise<Response>} */
-async function post(url, body, scope, signal) {
+const REFUSES_PAGE = 'it runs, but does not know this page as a member of its cluster. Run `quorate ctl diagnose` with all endpoints';
+
+let isAdvertised = true;
+
+/** @param {string[]} urls The members' client URLs. */
+export function setMemberUrls(urls) {
+  isAdvertised = urls.includes(location.origin);
+}
+
+// Other members refuse a page at an address that they do not know, such as a port forward. Its own member then passes the request on.
+/** @type {(base: string, path: string, options: RequestInit) => Promise<Response>} */
+async function send(base, path, options) {
+  if (base && !isAdvertised) {
+    const response = await fetch(path, { ...options, cache: 'no-store', headers: { ...options.headers, 'Quorate-Member': base } });
+    if (response.status !== 421) return response;
+  }
+  return fetch(base + path, options).catch(async (error) => {
+    // A browser does not tell a page whether it was refused or has had no answer.
+    const canAsk = base && error instanceof TypeError;
+    const runs = canAsk && (await fetch(`${base}/console/style.css`, { mode: 'no-cors', signal: options.signal }).catch(() => null));
+    throw runs ? new Error(REFUSES_PAGE) : error;
+  });
+}
+
+/** @type {(scope: string) => Record<string, string>} */
+function authorization(scope) {
   const token = sessionStorage.getItem(stored('token', scope));
-  const headers = { ...(token && { Authorization: token }), ...(scope && { 'Grpc-Metadata-Quorate-Keyspace': scope }) };
-  const response = await fetch(url, { method: 'POST', body: JSON.stringify(body), headers, signal });
+  return token ? { Authorization: token } : {};
+}
+
+/** @type {(base: string, path: string, body: object, scope: string, signal?: AbortSignal) => Promise<Response>} */
+async function post(base, path, body, scope, signal) {
+  const headers = { ...authorization(scope), ...(scope && { 'Grpc-Metadata-Quorate-Keyspace': scope }) };
+  const response = await send(base, path, { method: 'POST', body: JSON.stringify(body), headers, signal });
   // Nothing polls a named keyspace, so its token expires while the page is idle.
   if (response.status === 401 && scope) signOut(scope);
   return response;
@@ -84,7 +113,7 @@ export const patience = (base) => AbortSignal.timeout((base ? 2_000 : 10_000) + 
 
 // `base` is where the member is, if it is not the one that this page comes from.
 export async function ask(path, body = {}, base = '', scope = keyspace(), signal = AbortSignal.timeout(REQUEST_MS_MAX)) {
-  const response = await post(`${base}/v3/${path}`, body, scope, signal);
+  const response = await post(base, `/v3/${path}`, body, scope, signal);
   return response.ok ? response.json() : refused(response);
 }
 
@@ -102,7 +131,7 @@ export const poll = (path, body = {}, base = '') => ask(path, body, base, '', pa
 
 // The messages of a stream, until it ends or `signal` ends it. `onHeaders` gets the headers of the response.
 export async function* stream(path, body, signal, { scope = keyspace(), onHeaders } = {}) {
-  const response = await post(`/v3/${path}`, body, scope, signal);
+  const response = await post('', `/v3/${path}`, body, scope, signal);
   if (!response.ok) await refused(response);
   onHeaders?.(response.headers);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -125,7 +154,7 @@ export async function* stream(path, body, signal, { scope = keyspace(), onHeader
 }
 
 export async function page(path, base = '') {
-  const response = await fetch(base + path, { signal: patience(base) });
+  const response = await send(base, path, { headers: authorization(''), signal: patience(base) });
   return response.ok ? response.text() : refused(response);
 }
 

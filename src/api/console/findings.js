@@ -1,10 +1,10 @@
 // Asks every member what `quorate ctl diagnose` asks, and has the page's member derive the findings from the answers.
 // The rules are in src/api/diagnosis/, and none belongs here.
 
-import { metrics, page, patience, poll, setOwnReadMs } from './api.js';
+import { metrics, page, patience, poll, setMemberUrls, setOwnReadMs } from './api.js';
 
 // The bulk of /metrics, which no finding needs.
-const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|unhealthy|refused)|quorate_keyspace_.* 0$)/;
+const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|unhealthy|refused|series_withheld)|quorate_keyspace_.* 0$)/;
 // With more unhealthy keyspaces in all reports together, the request would be too large. /metrics still counts them.
 const KEYSPACES_MAX = 3_000;
 
@@ -53,6 +53,7 @@ const listedUrls = ({ list, lines }) =>
 export async function probeAll() {
   const own = await probe('');
   if (own.readMs !== null) setOwnReadMs(own.readMs);
+  setMemberUrls(listedUrls(own).flat());
   const reports = [own];
   const self = own.list?.members?.find(({ ID }) => ID === own.status.header.member_id);
   const known = new Set([location.origin, ...(self?.clientURLs ?? [])]);

@@ -3,6 +3,7 @@
 use super::facts::Cluster;
 use super::report::EndpointReport;
 use super::{Diagnosis, list, printable};
+use crate::api::monitoring::keyspace_series::are_withheld;
 use crate::api::services::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
@@ -12,6 +13,12 @@ use std::collections::BTreeMap;
 const NAMED_MAX: usize = 20;
 
 pub(super) fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
+    if cluster.responding.iter().any(|member| are_withheld(&member.report.metrics)) {
+        let note = "The alarms, quotas and sources of named keyspaces were not checked, because only \
+                    root may see them.";
+        found.notes.push(note.to_string());
+    }
+
     let views = cluster.responding.iter().map(|member| (member, Unhealthy::of(member.report)));
     let best = views.max_by_key(|(view, unhealthy)| {
         // Release 0.1 reports no keyspace health, and only a replica can report a missing leader.

@@ -2,20 +2,23 @@
 //! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
 
 use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
+use crate::api::admission::metrics_access;
 use crate::api::connection::port_kinds;
 use crate::api::connection::server::Serves;
 use crate::api::console;
-use crate::api::dispatch::Front;
+use crate::api::dispatch::entry::Provisional;
+use crate::api::dispatch::{Front, web_pages};
 use crate::api::gateway;
 use crate::api::health_checks;
 use crate::api::health_checks::Query;
-use crate::api::monitoring::metrics;
+use crate::api::monitoring::{keyspace_series, metrics};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt as _;
 use quorate_kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
+use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{
     HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header,
 };
@@ -38,28 +41,15 @@ const CORS: [(HeaderName, HeaderValue); 2] = [
     ),
 ];
 
-pub async fn answer(
-    front: Front,
-    request: Request<Body>,
-    serves: Serves,
-    is_secure: bool,
-) -> Response<Body> {
+/// Answers a request whose origin and host name `web_pages` has accepted.
+pub async fn answer(front: Front, request: Request<Body>, serves: Serves) -> Response<Body> {
     if serves == Serves::Strangers
         && let Some(response) = port_kinds::peer_port_response(front.node(), &request)
     {
         return response;
     }
     let options = front.http().clone();
-    if !is_secure && let Some(host) = options.disallowed_host(&request) {
-        let text = format!(
-            "the Host header of this request names \"{host}\", which is not in --host-whitelist: \
-             connect with TLS, or add that host name to the flag\n"
-        );
-        let mut response = Response::new(Body::new(text));
-        *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;
-        return response;
-    }
-    let origin = options.origin(request.headers());
+    let origin = web_pages::allowed_origin(&options, request.headers());
     let in_flight = request.extensions().get::<InFlight>().cloned();
     let is_rpc = gateway::owns(request.uri().path());
     let mut response = if request.method() == Method::OPTIONS {
@@ -94,7 +84,7 @@ pub async fn answer(
         console::findings::answer(front.node(), request.into_body()).await
     } else {
         let (head, _) = request.into_parts();
-        page(&front, &head.method, &head.uri).await
+        page(&front, &head, serves).await
     };
     let is_large_page = !is_rpc && response.body().size_hint().lower() > SMALL_PAGE_BYTES;
     if is_large_page && in_flight.is_some_and(|request| request.has_too_much_unsent()) {
@@ -103,6 +93,7 @@ pub async fn answer(
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.append(header::VARY, HeaderValue::from_static("Origin"));
         headers.extend(CORS.map(|(name, value)| (Some(name), value)));
     }
     response
@@ -132,13 +123,20 @@ fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
 
 #[doc(hidden)]
 pub async fn answer_json(front: Front, request: Request<Body>) -> Response<Body> {
-    let rpc =
-        |request, in_flight| front.rpc(request, in_flight).map(|response| response.map(Body::new));
+    let provisional = request.extensions().get::<Provisional>().cloned();
+    let rpc = |mut request: Request<Body>, in_flight| {
+        if let Some(provisional) = &provisional {
+            request.extensions_mut().insert(provisional.clone());
+        }
+        front.rpc(request, in_flight).map(|response| response.map(Body::new))
+    };
+
     let answered = gateway::call_rpc(front.node(), front.message_bytes_max(), request, rpc).await;
     answered.unwrap_or_else(|status| gateway::refusal(&status))
 }
 
-async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
+async fn page(front: &Front, request: &Parts, serves: Serves) -> Response<Body> {
+    let Parts { method, uri, .. } = request;
     let node = front.node();
     let query = Query(uri.query().unwrap_or_default());
     let path = uri.path();
@@ -151,6 +149,10 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
         ("/debug/vars", _) => (200, "application/json; charset=utf-8", vars(node)),
         ("/health", _) => plain(health_checks::health(node, query, front.checks()).await),
         ("/metrics", _) => {
+            // The operator opens a metrics listener for scrapers, which have no user.
+            let is_root = serves == Serves::Status
+                || metrics_access::is_root(node, &front.0.setup.options, request).await;
+
             let mut page = Page::new();
             metrics::keyspaces(&mut page, node);
             // Only the default keyspace exposes member-wide metrics.
@@ -161,7 +163,11 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
                 metrics::process(&mut page);
                 port_kinds::metrics(&mut page);
             }
-            (200, "text/plain; version=0.0.4; charset=utf-8", page.finish())
+            (
+                200,
+                "text/plain; version=0.0.4; charset=utf-8",
+                keyspace_series::finish(page, is_root),
+            )
         }
         (_, Some(asked)) => plain(health_checks::run(node, asked, query, front.checks()).await),
         (_, None) => (404, PLAIN, "404 page not found\n".to_string()),
@@ -212,31 +218,6 @@ fn vars(node: &NodeHandle) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn origins_and_hosts_are_those_of_the_flags() {
-        let options = |origins: &[&str], hosts: &[&str]| HttpOptions {
-            gateway: true,
-            console: true,
-            origins: origins.iter().map(ToString::to_string).collect(),
-            hosts: hosts.iter().map(ToString::to_string).collect(),
-            json_streams: None,
-        };
-        let request = |host: &str| {
-            let request = Request::builder().uri("/version").header(header::HOST, host);
-            request.header(header::ORIGIN, "http://a").body(Body::empty()).expect("a request")
-        };
-        let origin = |options: HttpOptions| options.origin(request("x").headers());
-        assert_eq!(origin(options(&["*"], &[])).expect("all"), "*");
-        assert_eq!(origin(options(&["http://b", "http://a"], &[])).expect("listed"), "http://a");
-        assert_eq!(origin(options(&["http://b"], &[])), None);
-        let disallowed = |hosts: &[&str], host| options(&[], hosts).disallowed_host(&request(host));
-        assert_eq!(disallowed(&[], "evil:2379"), None);
-        assert_eq!(disallowed(&["*"], "evil:2379"), None);
-        assert_eq!(disallowed(&["good"], "good:2379"), None);
-        assert_eq!(disallowed(&["good"], "evil:2379").as_deref(), Some("evil"));
-        assert_eq!(disallowed(&["good"], "").as_deref(), Some(""));
-    }
 
     #[test]
     fn version_is_json() {

@@ -1,5 +1,6 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
+use super::entry::Provisional;
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
 use super::stream_end::{Ending, either, end_on, end_with_right, ending_with};
@@ -9,7 +10,9 @@ use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::admission::redirect::{Route, can_redirect};
 use crate::api::admission::stream_rights::{Right, StreamRight};
-use crate::api::connection::server::{ConnectionInfo, RequestHandler};
+use crate::api::connection::server::{ConnectionInfo, RequestHandler, Serves};
+use crate::api::routing::keyspace_selection::{Context, Selectors};
+use crate::api::routing::known_hosts::KnownHosts;
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
 use crate::api::rpc_table::{self, Access, Kind, RPCS};
@@ -18,12 +21,11 @@ use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
-use quorate_engine::types::url::Url;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
 use quorate_etcd_api::grpc::headers;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -37,8 +39,7 @@ use tonic::codegen::{Body, StdError, http};
 #[derive(Default)]
 pub(super) struct RouteCache {
     root: Arc<ClusterState>,
-    /// Host names in the members' client URLs.
-    members: BTreeSet<String>,
+    hosts: Arc<KnownHosts>,
     /// The named keyspaces that were requested recently on this thread, by name.
     cached: BTreeMap<String, CachedKeyspace>,
 }
@@ -54,7 +55,7 @@ struct CachedKeyspace {
 
 /// Where a keyspace is served: on this member, on this member once it has been loaded, or on
 /// another member.
-enum Location {
+pub(super) enum Location {
     Local(Front),
     Evicted(GroupId),
     Remote(NodeId),
@@ -68,26 +69,12 @@ impl RequestHandler for Front {
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
-        let is_member = |host: &str| self.0.routes().members.contains(host);
-        let relayed =
-            via.is_relayed.then(|| forwarding::read_origin_headers(request.headers(), via));
-        let (named, via) = match &relayed {
-            Some(via) => (Ok(via.keyspace.clone()), via),
-            None => (self.0.setup.naming.named(&request, via, is_member), via),
-        };
-        match named {
-            Ok(None) => self.handle_locally(request, via),
-            Ok(Some(name)) if name.starts_with(AS_ROOT_OF) && is_grpc(&request) => {
-                self.route_as_root(name, request, via.clone())
-            }
-            Ok(Some(name)) if self.0.node.is_current() || name == DEFAULT_KEYSPACE => {
-                self.route(name, request, via)
-            }
-            Ok(Some(name)) => self.route_when_current(name, request, via.clone()),
-            Err(status) => {
-                ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)))
-            }
+        if !via.is_relayed {
+            return self.enter(request, via);
         }
+
+        let via = forwarding::read_origin_headers(request.headers(), via);
+        self.enter_keyspace(via.keyspace.clone(), request, &via)
     }
 
     fn responds_in_lines(&self, path: &str) -> bool {
@@ -114,6 +101,24 @@ impl RequestHandler for Front {
 }
 
 impl Front {
+    pub(super) fn route_by_name<B>(
+        &self,
+        name: String,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        if name.starts_with(AS_ROOT_OF) && is_grpc(&request) {
+            self.route_as_root(name, request, via.clone())
+        } else if self.0.node.is_current() || name == DEFAULT_KEYSPACE {
+            self.route(name, request, via)
+        } else {
+            self.route_when_current(name, request, via.clone())
+        }
+    }
+
     /// Looks up where the keyspace `name` is served. A forwarded request is never forwarded again,
     /// because members may disagree about a keyspace's location.
     fn find(&self, name: &str, via: &ConnectionInfo) -> Result<Location, ApiError> {
@@ -285,12 +290,15 @@ impl Front {
                     refusal(is_grpc(&request), &ApiError::Stopped.into())
                 }
                 Ok(found) => front.dispatch(found, &name, request, &via).await.map(TonicBody::new),
-                Err(error) => refusal(is_grpc(&request), &waited.err().unwrap_or(error).into()),
+                Err(error) => {
+                    let status = explain(waited.err().unwrap_or(error), &name, &via);
+                    refusal(is_grpc(&request), &status)
+                }
             }
         })
     }
 
-    fn dispatch<B>(
+    pub(super) fn dispatch<B>(
         &self,
         found: Location,
         name: &str,
@@ -300,6 +308,10 @@ impl Front {
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
+        if let Err(status) = Provisional::confirm(&request) {
+            return ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)));
+        }
+
         let host_id = match found {
             Location::Local(front) => return front.handle_locally(request, via),
             Location::Evicted(group) => {
@@ -307,13 +319,8 @@ impl Front {
             }
             Location::Remote(host_id) => host_id,
         };
-        let Setup { http, counters, relay, .. } = &self.0.setup;
+        let Setup { counters, relay, .. } = &self.0.setup;
         let is_rpc = is_grpc(&request) && via.serves.grpc();
-        if !is_rpc && !via.is_secure && http.disallowed_host(&request).is_some() {
-            // The request's host name is not in the whitelist, which applies to all keyspaces. Let
-            // the local handler reject the request instead of forwarding it.
-            return self.handle_locally(request, via);
-        }
         let in_flight = InFlight::new(&via.load, counters);
         if in_flight.is_over_limit() {
             return ResponseFuture::of(std::future::ready(refusal(
@@ -378,7 +385,7 @@ impl Front {
         Some(ending_with(error, async move { node.calls_overdue().await }))
     }
 
-    fn handle_locally<B>(
+    pub(super) fn handle_locally<B>(
         &self,
         mut request: http::Request<B>,
         via: &ConnectionInfo,
@@ -388,14 +395,19 @@ impl Front {
     {
         let counters = &self.0.setup.counters;
         let in_flight = InFlight::new(&via.load, counters).with_headers(request.headers());
+        if let Some(name) = self.0.certificate(via) {
+            request.extensions_mut().insert(name);
+        }
+
         if is_grpc(&request) && via.serves.grpc() {
-            if let Some(name) = self.0.certificate(via) {
-                request.extensions_mut().insert(name);
-            }
             let request = request
                 .map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
-            return self.rpc(request, Some(in_flight));
+            return match via.serves {
+                Serves::Strangers => self.peer_port_rpc(request, in_flight),
+                _ => self.rpc(request, Some(in_flight)),
+            };
         }
+
         if in_flight.is_over_limit() {
             let refused = refusal(false, &in_flight_limits::too_many_requests());
             return ResponseFuture::of(std::future::ready(refused));
@@ -403,8 +415,23 @@ impl Front {
         request.extensions_mut().insert(in_flight.clone());
         let request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
-        let page = pages::answer(self.clone(), request, via.serves, via.is_secure);
+        let page = pages::answer(self.clone(), request, via.serves);
         ResponseFuture { in_flight: Some(in_flight), ..ResponseFuture::of(page) }
+    }
+}
+
+/// Returns the status of a request for `keyspace`, with a hint if a certificate has named a missing one.
+fn explain(error: ApiError, keyspace: &str, via: &ConnectionInfo) -> Status {
+    let is_missing = error == ApiError::KeyspaceNotFound;
+    let status = Status::from(error);
+
+    match via.common_name.as_ref().filter(|name| name.ends_with(&format!("@{keyspace}"))) {
+        Some(name) if is_missing => Status::not_found(format!(
+            "{}: the client certificate {name:?} reaches only keyspace {keyspace:?}. If it is meant \
+             for the default keyspace, add a user with the certificate's name there",
+            status.message()
+        )),
+        _ => status,
     }
 }
 
@@ -415,12 +442,33 @@ impl Services {
         let (root, routes) = (self.node.cluster_state(), self.routes.lock());
         let mut routes = routes.unwrap_or_else(PoisonError::into_inner);
         if !Arc::ptr_eq(&routes.root, &root) {
-            let urls = root.members.values().flat_map(|member| &member.client_urls);
-            let urls = urls.filter_map(|url| Url::parse(url).ok());
-            let members = urls.map(|url| url.host().to_ascii_lowercase()).collect();
-            *routes = RouteCache { root, members, cached: BTreeMap::new() };
+            let hosts = Arc::new(self.setup.naming.hosts(&root));
+            *routes = RouteCache { root, hosts, cached: BTreeMap::new() };
         }
         routes
+    }
+
+    pub(super) fn known_hosts(&self) -> Arc<KnownHosts> {
+        self.routes().hosts.clone()
+    }
+
+    /// Returns the keyspace that `selectors` select, if any.
+    pub(super) fn select(&self, selectors: &Selectors) -> Result<Option<String>, Status> {
+        if !selectors.needs_context() {
+            return selectors.explicit();
+        }
+
+        let RouteCache { root, hosts, cached } = &*self.routes();
+        let is_listed =
+            |name: &str| root.catalogue.find(name).is_some_and(|it| it != GroupId::ROOT);
+        selectors.keyspace(&Context {
+            naming: &self.setup.naming,
+            root,
+            hosts,
+            listed_hosts: &self.setup.http.hosts,
+            exists: &|name| cached.contains_key(name) || is_listed(name),
+            is_default_user: &|name| self.node.auth().user(name).is_some(),
+        })
     }
 
     /// Periodically drops the cached routes of keyspaces that were not used since the last pass, so

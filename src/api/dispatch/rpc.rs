@@ -1,5 +1,6 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
+use super::entry::Provisional;
 use super::response::{Call, ResponseFuture};
 use super::stream_end::{either, end_on, ending_with};
 use super::{Front, Services};
@@ -185,6 +186,10 @@ impl Services {
         mut request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
+        if let Err(status) = Provisional::confirm(&request) {
+            return status.into_http();
+        }
+
         let mut is_paced = rpc.is_rate_limited();
         // Skip authentication here for a bidirectional stream, because its service authenticates
         // each message.

@@ -4,7 +4,7 @@ use crate::api::admission::tokens::AuthOptions;
 use crate::api::dispatch::http_options::HttpOptions;
 use crate::api::monitoring::traces::Tracer;
 use crate::api::relay_channels::Relay;
-use crate::api::routing::keyspace_selection::Naming;
+use crate::api::routing::naming::Naming;
 use crate::api::rpc_table::Counters;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -18,6 +18,8 @@ pub struct Setup {
     pub shards: Arc<[Arc<Counters>]>,
     pub http: Arc<HttpOptions>,
     pub naming: Arc<Naming>,
+    /// Whether the client ports with TLS admit only clients that have a certificate.
+    pub clients_need_certificates: bool,
     pub traces: Option<Tracer>,
     pub relay: Arc<Relay>,
     /// Allows one `/metrics` request at a time. Rendering the page is slow, so a client that sends
@@ -40,6 +42,7 @@ impl Setup {
             shards,
             http,
             naming,
+            clients_need_certificates: false,
             traces: None,
             relay: Arc::default(),
             metrics_turn,

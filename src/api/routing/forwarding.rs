@@ -53,8 +53,6 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
     let port = text(PORT).and_then(|port| PORTS.get(port.parse::<usize>().ok()?));
     ConnectionInfo {
         serves: port.copied().unwrap_or(Serves::Strangers),
-        // This skips the host whitelist, which the forwarding member has already checked.
-        is_secure: true,
         certificate: text(CERTIFICATE).map(CertificateName),
         // If the keyspace header is missing, use an empty name, which matches no keyspace. `None`
         // would select the default keyspace.

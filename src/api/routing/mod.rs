@@ -2,6 +2,8 @@
 
 pub mod forwarding;
 pub mod keyspace_selection;
+pub mod known_hosts;
+pub mod naming;
 pub(super) mod refusal;
 
 #[doc(hidden)]

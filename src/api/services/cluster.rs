@@ -8,7 +8,7 @@ use super::access::KeyspaceAccess;
 use super::common::header;
 use super::keyspaces::health::Observer;
 use crate::api::errors;
-use crate::api::routing::keyspace_selection::Naming;
+use crate::api::routing::naming::Naming;
 use crate::member::NodeHandle;
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::types::ClusterCommand;
@@ -35,12 +35,12 @@ impl ClusterService<KeyspaceAccess> {
     fn members(&self) -> Vec<pb::Member> {
         let root = self.node.cluster_state();
         let listed = root.catalogue.groups.get(&self.node.group());
+        let hosts = self.naming.hosts(&root);
         let to_proto = |member: &Member| {
             let mut proto = member_to_proto(member);
             if let Some(listed) = listed {
                 proto.peer_ur_ls.clear();
-                let keyspace_url =
-                    |url: &String| self.naming.keyspace_url(&listed.keyspace.name, url);
+                let keyspace_url = |url: &String| hosts.keyspace_url(&listed.keyspace.name, url);
                 proto.client_ur_ls = member.client_urls.iter().filter_map(keyspace_url).collect();
             }
             proto

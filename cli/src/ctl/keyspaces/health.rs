@@ -71,7 +71,7 @@ pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let collect = async {
         for endpoint in ctl.connection.resolve_endpoints().await.unwrap_or_default() {
-            let page = ctl.connection.http_get(&endpoint, "/metrics").await.unwrap_or_default();
+            let page = ctl.connection.metrics(&endpoint).await.unwrap_or_default();
             names.extend(page.lines().filter_map(alarmed_keyspace));
         }
     };
@@ -99,7 +99,7 @@ fn alarmed_keyspace(line: &str) -> Option<String> {
 /// Returns the unhealthy keyspaces according to the first endpoint that serves `/metrics`.
 pub async fn from_any_metrics(ctl: &Ctl) -> Result<Vec<pb::Keyspace>, Failure> {
     for endpoint in ctl.connection.resolve_endpoints().await? {
-        if let Ok(page) = ctl.connection.http_get(&endpoint, "/metrics").await {
+        if let Ok(page) = ctl.connection.metrics(&endpoint).await {
             let keyspace = |(name, state): (&str, State)| pb::Keyspace {
                 name: name.to_string(),
                 health: Some(pb::KeyspaceHealth { state: state as i32, ..Default::default() }),

@@ -95,6 +95,7 @@ pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
         nothing
     });
     raw_flags.check_support();
+    raw_flags.check_replaced_restrictions(&flags);
     raw_flags.problems.splice(0..0, flags.problems);
     raw_flags.warnings.splice(0..0, flags.warnings);
     raw_flags

@@ -258,7 +258,7 @@ const CERTIFICATES: &[Flag] = &[
         "Client certificate that etcd uses when it connects to its own client URLs (PEM)").ignored(),
     flag("client-key-file", "FILE", "", "Private key for --client-cert-file (PEM)").ignored(),
     flag("client-crl-file", "FILE", "",
-        "Certificate revocation list (CRL) for client certificates"),
+        "Certificate revocation lists (CRLs) for client certificates; they also close open connections"),
     flag("client-cert-allowed-hostname", "NAMES", "",
         "Accept only client certificates that are valid for one of these host names, \
          comma-separated"),
@@ -273,7 +273,8 @@ const CERTIFICATES: &[Flag] = &[
     flag("peer-client-cert-file", "FILE", "",
         "Certificate for outgoing peer connections (PEM; default: --peer-cert-file)"),
     flag("peer-client-key-file", "FILE", "", "Private key for --peer-client-cert-file (PEM)"),
-    flag("peer-crl-file", "FILE", "", "Certificate revocation list (CRL) for peer certificates"),
+    flag("peer-crl-file", "FILE", "",
+        "Certificate revocation lists (CRLs) for peer certificates; they also close open connections"),
     flag("peer-cert-allowed-cn", "NAMES", "",
         "Accept only peer certificates with one of these common names (CN), comma-separated"),
     flag("peer-cert-allowed-hostname", "NAMES", "",
@@ -309,7 +310,7 @@ const CLIENTS: &[Flag] = &[
     switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate always sets this socket option").ignored(),
     flag("keyspace-domain", "DOMAIN", "",
         "Let clients select a keyspace by host name: a client that connects to NAME.DOMAIN uses \
-         keyspace NAME"),
+         keyspace NAME. Every member honours the domains of all members"),
     flag("keyspace-lost-after", "DURATION", "5m",
         "How long a member may be unreachable before the keyspace replicas that it stores are \
          recreated on other members (minimum: 1s)"),
@@ -325,10 +326,13 @@ const CLIENTS: &[Flag] = &[
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
     switch("enable-console", true,
         "Serve the web console at /console; requires --enable-grpc-gateway"),
-    flag("cors", "ORIGINS", "*", "Origins allowed by CORS, comma-separated; * allows all"),
-    flag("host-whitelist", "NAMES", "*",
-        "Allowed values of the HTTP Host header, comma-separated; * allows all. Only requests \
-         without TLS are checked"),
+    flag("cors", "ORIGINS", "",
+        "Origins of web pages that may use the API, besides the members' own, comma-separated; * \
+         trusts every page"),
+    flag("host-whitelist", "NAMES", "",
+        "Host names that HTTP requests without TLS may use, comma-separated; * allows all. By \
+         default, a browser must use an IP address, localhost, a member's host name or a name in the \
+         keyspace domain, and other clients may use any name"),
     flag("watch-progress-notify-interval", "DURATION", "10m",
         "Interval between progress notifications on idle watches that requested them")
         .was_experimental(),
@@ -365,7 +369,8 @@ const LOGS: &[Flag] = &[
         "Metrics to export: basic or extensive. The extensive set adds a latency histogram for \
          each RPC"),
     flag("listen-metrics-urls", "URLS", "",
-        "Additional URLs that serve only /metrics, /health, /livez and /readyz, comma-separated"),
+        "Additional URLs that serve only /metrics, /health, /livez and /readyz, comma-separated. \
+         They need no user, and the metrics there name all keyspaces"),
     switch("enable-pprof", false, "Serve Go profiling data").ignored(),
     switch("enable-distributed-tracing", false,
         "Export request traces with OpenTelemetry (OTLP)").was_experimental(),

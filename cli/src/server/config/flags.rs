@@ -19,6 +19,20 @@ use std::path::PathBuf;
 /// Minimum Jaro-Winkler similarity (0 to 1) for suggesting a known flag in place of a typo.
 const SIMILARITY_MIN: f64 = 0.8;
 
+/// The flags that keep someone out. A configuration file must not cancel them unnoticed.
+const RESTRICTIONS: [&str; 10] = [
+    "client-cert-auth",
+    "trusted-ca-file",
+    "client-crl-file",
+    "client-cert-allowed-hostname",
+    "peer-client-cert-auth",
+    "peer-trusted-ca-file",
+    "peer-crl-file",
+    "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname",
+    "keyspace-domain",
+];
+
 /// The raw values of the flags that were set on the command line, in the environment or in a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawFlags {
@@ -29,6 +43,8 @@ pub struct RawFlags {
     /// List values from the configuration file, by flag name. They are not stored as
     /// comma-separated text, because their elements may contain commas.
     lists: BTreeMap<&'static str, Vec<String>>,
+    /// The flags among `RESTRICTIONS` that were set beside a configuration file, which replaces them.
+    replaced_restrictions: Vec<&'static str>,
     /// Warnings to log once logging is set up.
     pub warnings: Vec<String>,
     /// Errors that prevent startup, one sentence each.
@@ -100,6 +116,19 @@ impl RawFlags {
         }
     }
 
+    /// Records an error for each restriction in `replaced` that these settings from a file lack.
+    pub(crate) fn check_replaced_restrictions(&mut self, replaced: &RawFlags) {
+        for name in &replaced.replaced_restrictions {
+            if !self.given(name).is_some_and(is_in_force) {
+                self.problems.push(format!(
+                    "--{name} or {} is set, but --config-file replaces all flags and variables, and \
+                     the file lacks that setting: add it to the file, or remove it",
+                    env_name(name)
+                ));
+            }
+        }
+    }
+
     /// Records an error for each unsupported flag in use, and one warning that lists the flags that
     /// have no effect.
     pub(crate) fn check_support(&mut self) {
@@ -131,6 +160,11 @@ impl RawFlags {
             self.warnings.push(format!("flags without effect in quorate: {}", ignored.join("; ")));
         }
     }
+}
+
+/// Returns whether `value` turns one of `RESTRICTIONS` on.
+fn is_in_force(value: &str) -> bool {
+    !value.is_empty() && parse_bool(value) != Some(false)
 }
 
 /// Returns whether `value` differs from the flag's default.
@@ -284,6 +318,14 @@ pub fn parse(
                 ignored.join(", ")
             ));
         }
+
+        let is_set = |name: &&str| {
+            let variable = env.iter().find(|(variable, _)| *variable == *env_name(name));
+            let value = raw_flags.given(name).or(variable.and_then(|(_, value)| value.to_str()));
+            value.is_some_and(is_in_force)
+        };
+        raw_flags.replaced_restrictions = RESTRICTIONS.into_iter().filter(is_set).collect();
+
         raw_flags.values.retain(|name, _| *name == "config-file");
         return Ok(raw_flags);
     }

@@ -29,7 +29,7 @@ use discovery::Discovery;
 use flag_reader::{FlagReader, parse_url};
 use flags::{RawFlags, parse_bool};
 use quorate::api::monitoring::traces::TraceOptions;
-use quorate::api::routing::keyspace_selection;
+use quorate::api::routing::naming;
 use quorate::kv::compactor::Retention;
 use quorate::kv::types::keyspace::is_keyspace_name;
 use quorate::kv::types::limits::QUOTA_BYTES_DEFAULT;
@@ -133,7 +133,7 @@ pub struct Config {
     /// Whether the JSON gateway is enabled.
     pub grpc_gateway: bool,
     pub console: bool,
-    /// Origins allowed by CORS; `*` allows all.
+    /// Origins that may use the API besides the members' own; `*` allows all.
     pub cors: Vec<String>,
     /// Host names accepted in the Host header of HTTP requests that do not use TLS; `*` allows all.
     pub host_whitelist: Vec<String>,
@@ -349,8 +349,7 @@ impl Config {
             host_whitelist: flags.list("host-whitelist"),
             keyspace_domain: {
                 let domain = flags.raw_flags.value("keyspace-domain");
-                let domain =
-                    (!domain.is_empty()).then(|| keyspace_selection::domain(domain)).transpose();
+                let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
                 flags.or_fallback(
                     domain.map_err(|error| format!("--keyspace-domain: {error}")),
                     None,

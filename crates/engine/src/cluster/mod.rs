@@ -3,6 +3,7 @@
 
 pub mod catalogue;
 pub mod change;
+pub mod domains;
 mod group_commands;
 pub mod membership;
 pub mod placement;

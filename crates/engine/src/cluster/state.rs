@@ -17,6 +17,7 @@
 
 use super::catalogue::Catalogue;
 use super::change::{RootChange, decode_context, encode_context};
+use super::domains::{DOMAINS, Domains};
 use super::row;
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
@@ -48,6 +49,8 @@ pub struct ClusterState {
     pub departing: Option<(RequestId, RootChange)>,
     /// The non-root groups.
     pub catalogue: Catalogue,
+    /// The DNS domains under which clients address groups by name.
+    pub domains: Domains,
     /// The target version of a requested downgrade, or empty if there is none.
     pub downgrade: String,
     /// The cluster version. Version 1 is stored as the absence of a version record in the root
@@ -331,6 +334,11 @@ impl ClusterState {
             ClusterCommand::PublishMember { id, name, client_urls, incarnation } => {
                 self.publish(tree, id, name, client_urls, incarnation)?.map(|()| ClusterReply::Done)
             }
+            ClusterCommand::PublishDomain { id, domain } if self.members.contains_key(&id) => {
+                self.domains.publish(tree, id, domain)?;
+                Ok(ClusterReply::Done)
+            }
+            ClusterCommand::PublishDomain { .. } => Err(Error::MemberNotFound),
             ClusterCommand::CreateGroup { name, quota_bytes } => {
                 self.create_group(tree, name, quota_bytes, None, None)?.map(ClusterReply::Group)
             }
@@ -501,6 +509,9 @@ impl ClusterState {
                     let departing = decode_context(&value);
                     root.departing =
                         Some(departing.ok_or_else(|| damaged("an unknown membership change"))?);
+                }
+                DOMAINS => {
+                    root.domains = Domains::decode(&value).map_err(|error| damaged(error.what))?;
                 }
                 DOWNGRADE => {
                     let text = std::str::from_utf8(&value)

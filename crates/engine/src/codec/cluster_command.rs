@@ -46,6 +46,7 @@ wire_table! {
             members: List<Fixed64, 8>,
         }, since ClusterVersion::V2.max(*version);
         24 => PromoteWhenReady { id: Fixed64 }, since ClusterVersion::V3;
+        29 => PublishDomain { id: Fixed64, domain: Optional<Text> }, since ClusterVersion::V6;
     }
 }
 

@@ -48,6 +48,13 @@ pub enum ClusterCommand {
         /// The random ID of the member's data directory.
         incarnation: Incarnation,
     },
+    /// Publishes the DNS domain under which a member's clients address groups by name.
+    PublishDomain {
+        /// The member that publishes its domain.
+        id: NodeId,
+        /// The domain, or `None` if the member no longer has one.
+        domain: Option<String>,
+    },
     /// Creates a named group, which gets the next unused ID. Does nothing if a group with the same
     /// name and quota exists.
     CreateGroup {
@@ -131,6 +138,7 @@ impl ClusterCommand {
     pub fn name(&self) -> &'static str {
         match self {
             ClusterCommand::PublishMember { .. } => "ClusterMemberAttrSet",
+            ClusterCommand::PublishDomain { .. } => "PublishDomain",
             ClusterCommand::CreateGroup { .. } => "CreateKeyspace",
             ClusterCommand::CreateToLoad { .. } => "CreateToLoad",
             ClusterCommand::GroupLoaded { .. } => "KeyspaceLoaded",

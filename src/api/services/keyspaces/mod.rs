@@ -11,7 +11,7 @@ use super::snapshot;
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::relay_channels::Relay;
-use crate::api::routing::keyspace_selection::Naming;
+use crate::api::routing::naming::Naming;
 use crate::api::services::access::KeyspaceAccess;
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
@@ -178,9 +178,8 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
         let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies } =
             request.get_ref().clone();
 
-        let members = self.node.members();
-        let mut urls = members.iter().flat_map(|member| &member.client_urls);
-        if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
+        let hosts = self.naming.hosts(&self.node.cluster_state());
+        if let Some(url) = hosts.url_that_takes(&name) {
             let why = format!(
                 "quorate: cannot create keyspace {name:?}: its host name (the keyspace name plus \
                  --keyspace-domain) is already used in a member's client URL, {url}. Choose \

@@ -1,0 +1,63 @@
+//! Removes from `/metrics` what only root may see: the series that name a keyspace.
+
+use crate::telemetry::metrics::{Page, Type};
+use crate::telemetry::series::Series;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+
+const WITHHELD_METRIC: &str = "quorate_keyspace_series_withheld";
+
+/// Returns the text of `page` for a caller who is root, or is not.
+///
+/// The finished text is filtered, so that a new series with the label `keyspace` is covered too.
+pub fn finish(page: Page, is_root: bool) -> String {
+    let whole = page.finish();
+    let lines = whole.split_inclusive('\n');
+    let text: String = lines.filter(|line| is_root || !names_keyspace(line.trim_end())).collect();
+
+    let mut marker = Page::new();
+    let help = "1 if this page lacks the series of named keyspaces, which a client port serves only to \
+                root while auth is enabled; otherwise 0.";
+    marker.one(WITHHELD_METRIC, Type::Gauge, help, u8::from(text.len() < whole.len()));
+    text + &marker.finish()
+}
+
+/// Returns whether a `/metrics` page says that it has more series for root.
+pub fn are_withheld(page: &str) -> bool {
+    Series::named(page, WITHHELD_METRIC).any(|series| series.value > 0.0)
+}
+
+fn names_keyspace(line: &str) -> bool {
+    let Some((name, _)) = line.split_once('{').filter(|_| !line.starts_with('#')) else {
+        return false;
+    };
+
+    Series::named(line, name).any(|series| {
+        !["", DEFAULT_KEYSPACE].contains(&series.label("keyspace"))
+            || series.label("operation").starts_with("keyspace_")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page() -> Page {
+        let mut page = Page::new();
+        page.value("keys", &[("keyspace", "acme")], 1);
+        page.value("long", &[("command", "put"), ("keyspace", "acme")], 0.5);
+        page.value("pending", &[("operation", "keyspace_move"), ("subject", "acme")], 1);
+        page.value("pending", &[("operation", "member_start"), ("subject", "1f")], 1);
+        page.value("elections", &[("keyspace", "default")], 2);
+        page
+    }
+
+    #[test]
+    fn only_root_sees_the_names_of_keyspaces() {
+        let for_root = finish(page(), true);
+        assert_eq!((for_root.matches("acme").count(), are_withheld(&for_root)), (3, false));
+
+        let for_others = finish(page(), false);
+        assert_eq!((for_others.matches("acme").count(), are_withheld(&for_others)), (0, true));
+        assert!(for_others.contains("member_start") && for_others.contains("elections"));
+    }
+}
