@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the chart renders values as Kubernetes and the server expect them, whichever type YAML gives them.
 # Also checks the waits of a rollout, the backup and the restore, and that wrong values are refused. Needs helm.
+# What depends on the installed release, such as generated certificates, is checked by tests/kubernetes/nodes/releases.sh.
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -48,12 +49,16 @@ ssd: "true"
 release: "2000000"
 EXPECTED
 if grep -E ': (123|456|9)\b($|,)|e\+[0-9]|--unset' <<<"$rendered"; then fail "the lines above are rendered wrongly"; fi
-if helm template store chart --set quotaBytes=8Gi >/dev/null 2>&1; then fail "a quota with a unit is accepted"; fi
+
+# render ARGUMENT...: an open release, unless the arguments say otherwise.
+render() {
+  helm template store chart --set tls.enabled=false "$@"
+}
 
 # renders SETTINGS TEXT...
 renders() {
   local text
-  rendered=$(helm template store chart --kube-version 1.27.0 --set "$1")
+  rendered=$(render --kube-version 1.27.0 --set "$1")
   for text in "${@:2}"; do
     grep -qF -- "$text" <<<"$rendered" || fail "with $1, the chart does not render $text"
   done
@@ -61,13 +66,13 @@ renders() {
 
 # omits SETTINGS PATTERN
 omits() {
-  rendered=$(helm template store chart --set "$1")
+  rendered=$(render --set "$1")
   if grep -v '^ *#' <<<"$rendered" | grep -E -- "$2"; then fail "with $1, the chart renders the lines above"; fi
 }
 
 # refuses SETTINGS MESSAGE
 refuses() {
-  if rendered=$(helm template store chart --set "$1" 2>&1); then
+  if rendered=$(render --set "$1" 2>&1); then
     fail "$1 is accepted"
   elif ! grep -qF -- "$2" <<<"$rendered"; then
     fail "$1 is refused for another reason: $rendered"
@@ -79,25 +84,38 @@ renders replicas=3 'initialDelaySeconds: 35' 'command: [sleep, "10"]' 'terminati
 renders rollout.minReadySeconds=0,rollout.stopDelaySeconds=100,flags.election-timeout=10000 \
   'initialDelaySeconds: 0' 'command: [sleep, "100"]' 'terminationGracePeriodSeconds: 215'
 omits replicas=1 'preStop|initialDelaySeconds: 35'
-omits replicas=3 'emptyDir|Deployment|restore'
+omits replicas=3 'emptyDir|Deployment|name: restore'
 
 # As after `helm upgrade --reuse-values` from a chart that had none of these sections.
-diff <(helm template store chart) <(helm template store chart --set rollout=null,backup=null,restore=null) ||
+diff <(render) <(render --set rollout=null,backup=null,restore=null) ||
   fail "the defaults in the templates differ from those in values.yaml"
-renders restore.enabled=true,restore.bumpRevision=null --bump-revision=1000000000
+
+# Without a cluster, the chart neither opens a store unasked, nor generates CAs that the next rendering would replace.
+if helm template store chart >/dev/null 2>&1; then fail "the defaults are rendered without a cluster"; fi
+refuses tls.enabled=null,tls.issuer.name=ca 'tls.enabled must be set'
+refuses tls.enabled=no 'true, false or null'
+omits tls.enabled=true 'kind: Secret|http://0.0.0.0:23(79|80)'
+renders tls.enabled=true --client-cert-auth=true 'secretName: "store-tls"'
+renders 'tls.enabled=true,tls.issuer.name=ca,tls.extraNames={kv.example}' '"kv.example"]'
 
 backup=backup.enabled=true,backup.location=s3://bucket/store
 renders $backup,backup.secret=1,backup.serviceAccountName=2,backup.flags.keep=30,tls.enabled=true \
-  '"s3://bucket/store"' 'secretRef: { name: "1" }' 'serviceAccountName: "2"' '"--keep=30"' --cert=/tls/tls.crt --endpoints=https://store-0
+  '"s3://bucket/store"' 'secretRef: { name: "1" }' 'serviceAccountName: "2"' '"--keep=30"' 'value: /tls/tls.crt' 'value: "https://store-0'
 renders backup.enabled=true,backup.claim=3,backup.location=4 'claimName: "3"' '"/backup/4"'
 
 restore=restore.enabled=true,restore.location=s3://bucket/old
 renders $restore,restore.secret=1,restore.serviceAccountName=2,flags.wal-dir=/data/wal \
-  '"s3://bucket/old"' 'secretRef: { name: "1" }' 'serviceAccountName: "2"' --bump-revision=1000000000 '"--wal-dir=/data/wal"'
-omits $restore,restore.bumpRevision=0 'bump-revision|mark-compacted'
+  '"s3://bucket/old"' 'secretRef: { name: "1" }' 'serviceAccountName: "2"' '"--wal-dir=/data/wal"'
+# A fixed number would give two restores of one backup the same revisions.
+omits $restore 'bump-revision|mark-compacted'
+renders $restore,restore.bumpRevision=0 --bump-revision=0
+omits $restore,restore.bumpRevision=0 mark-compacted
+renders $restore,restore.bumpRevision=5000000 --bump-revision=5000000 --mark-compacted
 # A pod that can restore never serves.
 omits $restore,$backup 'listen-client-urls|containerPort|Deployment'
 
+refuses quotaBytes=8Gi 'without a unit'
+refuses restore.bumpRevision=1M 'whole number'
 refuses rollout.stopDelaySeconds=10s 'whole number'
 refuses rollout.minReadySeconds=-1 'whole number'
 refuses backup=true 'must be a map'

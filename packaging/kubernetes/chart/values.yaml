@@ -25,15 +25,21 @@ autoCompactionRetention: 1h
 flags: {}
 #  cache-bytes: 1073741824
 
-# Mutual TLS for clients and peers.
+# Mutual TLS for clients and peers. See docs/helm.md.
 tls:
-  # It cannot be changed after installation.
-  enabled: false
-  # Name of a Secret with ca.crt, tls.crt and tls.key. Defaults to RELEASE-tls. The certificate must be valid for localhost,
-  # RELEASE.NAMESPACE.svc and *.RELEASE-peers.NAMESPACE.svc, the last two both with and without the cluster domain.
+  # null:  a new release gets certificates that the chart generates, and an installed release keeps what it has.
+  # true:  the certificate comes from `secret` or `issuer`.
+  # false: no TLS. Unless you enable auth, every pod can read and change the store.
+  # It cannot be changed after installation. `helm template` sees no installed release, and so needs true or false.
+  enabled: null
+  # Name of your own Secret with ca.crt, tls.crt and tls.key. With `enabled: true`, it defaults to RELEASE-tls. The certificate
+  # must be valid for localhost, RELEASE.NAMESPACE.svc and *.RELEASE-peers.NAMESPACE.svc, the last two both with and without
+  # the cluster domain.
   secret: ""
-  # The Kubernetes cluster's DNS domain, used in the certificate that cert-manager issues.
+  # The Kubernetes cluster's DNS domain, used in the certificates that the chart or cert-manager issues.
   clusterDomain: cluster.local
+  # Further DNS names for those certificates, such as that of a load balancer.
+  extraNames: []
   # A cert-manager issuer. If set, cert-manager creates the Secret.
   issuer: {}
 #   { name: ca, kind: ClusterIssuer }
@@ -73,8 +79,9 @@ restore:
   claim: ""
   secret: ""
   serviceAccountName: ""
-  # Added to every keyspace's revision, so that no revision is used twice and watchers reload. 0 keeps revisions and history.
-  bumpRevision: 1000000000
+  # By default, a restore skips revisions, so that none is used twice and watchers reload. A number sets --bump-revision
+  # instead. 0 skips none, which is only for moving a cluster that was stopped before its backup.
+  bumpRevision: null
   # Flags of `quorate utl snapshot restore`, such as { to-time: "2026-12-17T21:24:40Z" }.
   flags: {}
 

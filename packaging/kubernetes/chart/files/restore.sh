@@ -7,6 +7,9 @@ trap 'exit 0' TERM
 # The readiness probe looks for this file. It names the pod, so that an earlier restore is not taken for this one.
 marker=$DATA_DIR/restored-by-$POD_UID
 
+# While this file exists, server.sh starts no empty member on this volume.
+[ -e "$marker" ] || touch "$UNFINISHED_RESTORE"
+
 last_report=
 report() {
   [ "$1" = "$last_report" ] || echo "$1"
@@ -33,6 +36,7 @@ while interruptible sleep 1; do
     report "waiting: $LOCATION does not exist"
   elif interruptible quorate utl snapshot restore "$LOCATION" "$@"; then
     touch "$marker"
+    rm "$UNFINISHED_RESTORE"
   else
     echo "the restore failed, and is tried again in 30 s"
     interruptible sleep 30

@@ -1,7 +1,13 @@
-{{- /* Refuses values that conflict with what is installed. Renders nothing. `helm template` sees no cluster, and passes. */}}
+{{- /* Refuses values that conflict with what is installed. Renders nothing. */}}
 {{- define "checkCluster" }}
   {{- $restore := .Values.restore | default dict }}
   {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "name" .) }}
+
+  {{- /* A list is never empty unless `lookup` has no cluster to ask. */}}
+  {{- $claims := lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" }}
+  {{- if and (not $claims) (kindIs "invalid" .Values.tls.enabled) }}
+    {{- fail "tls.enabled must be set when the chart is rendered without a cluster, as by `helm template` or Argo CD, because the chart cannot see an installed release or its certificates. Set it to true, with tls.issuer or tls.secret, or to false for a store that every pod can change. A release that was installed from the chart 0.5 without this setting needs false. To have certificates generated, use `helm install`, or add --dry-run=server. See docs/helm.md" }}
+  {{- end }}
 
   {{- with $installed }}
     {{- $container := first .spec.template.spec.containers }}
@@ -14,10 +20,36 @@
     {{- if and (eq $container.name "restore") (not $restore.enabled) (lt $restored (int64 $.Values.replicas)) }}
       {{- fail "the restore has not finished, so restore.enabled must stay true. The logs of the pods that are not ready say why. To give up the restore, use helm rollback or helm uninstall" }}
     {{- end }}
+  {{- else }}
+    {{- include "checkKeptClaims" (list $ ($claims.items | default list)) }}
   {{- end }}
 
   {{- if $restore.enabled }}
     {{- include "checkRestoreSource" . }}
+  {{- end }}
+{{- end }}
+
+{{- /* Volumes that an earlier release has left hold its members, with their peer URLs. Takes `list $ CLAIMS`. */}}
+{{- define "checkKeptClaims" }}
+  {{- $root := first . }}
+  {{- $pattern := printf "^data-%s-[0-9]$" (include "name" $root | regexQuoteMeta) }}
+  {{- $kept := 0 }}
+
+  {{- range last . }}
+    {{- if and (regexMatch $pattern .metadata.name) (not .metadata.deletionTimestamp) }}
+      {{- $kept = add1 $kept }}
+      {{- if include "hasGeneratedLabel" . }}
+        {{- if not (include "hasTls" $root) }}
+          {{- fail (printf "the claim %s belongs to a member with TLS, so tls.enabled cannot be false" .metadata.name) }}
+        {{- end }}
+      {{- else if kindIs "invalid" $root.Values.tls.enabled }}
+        {{- fail (printf "the claim %s exists, and the chart cannot tell whether its member used TLS. Set tls.enabled as in the earlier release, where the chart 0.5 had the default false. If the claims are new, label each with quorate/certificates=generated" .metadata.name) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+
+  {{- if and $kept (lt (mul 2 $kept) (int64 $root.Values.replicas)) (not ($root.Values.restore).enabled) }}
+    {{- fail (printf "only %d of %v members have a claim, so the others would start an empty cluster. Set replicas as in the earlier release, or see \"Recover from the loss of a majority\" in docs/helm.md" $kept $root.Values.replicas) }}
   {{- end }}
 {{- end }}
 

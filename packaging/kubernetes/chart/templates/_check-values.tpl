@@ -24,9 +24,10 @@
     {{- end }}
   {{- end }}
 
-  {{- range $key, $section := dict "minReadySeconds" "rollout" "stopDelaySeconds" "rollout" "bumpRevision" "restore" }}
-    {{- if not (regexMatch "^(0|[1-9][0-9]*)$" (include $key $)) }}
-      {{- fail (printf "%s.%s must be a whole number without a unit, but is %s" $section $key (include $key $)) }}
+  {{- $numbers := dict "rollout.minReadySeconds" (include "minReadySeconds" .) "rollout.stopDelaySeconds" (include "stopDelaySeconds" .) "restore.bumpRevision" (include "text" (.Values.restore).bumpRevision | default "0") }}
+  {{- range $key, $number := $numbers }}
+    {{- if not (regexMatch "^(0|[1-9][0-9]*)$" $number) }}
+      {{- fail (printf "%s must be a whole number without a unit, but is %s" $key $number) }}
     {{- end }}
   {{- end }}
 

@@ -3,9 +3,8 @@
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
-{{- define "scheme" -}}{{ if .Values.tls.enabled }}https{{ else }}http{{ end }}{{- end }}
+{{- define "scheme" -}}{{ if include "hasTls" . }}https{{ else }}http{{ end }}{{- end }}
 {{- define "peers" -}}{{ include "name" . }}-peers.{{ .Release.Namespace }}.svc{{- end }}
-{{- define "secret" -}}{{ .Values.tls.secret | default (printf "%s-tls" (include "name" .)) | include "text" }}{{- end }}
 {{- define "cluster" -}}
 {{- $members := list }}
 {{- range $n := until (int .Values.replicas) }}
@@ -45,6 +44,13 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 - --initial-advertise-peer-urls={{ include "scheme" . }}://$(POD).{{ include "peers" . }}:2380
 - --initial-cluster={{ include "cluster" . }}
 - --initial-cluster-token={{ .Release.Namespace }}/{{ .Release.Name }}
+{{- end }}
+{{- /* The variables that the server's and the restore's containers share. */}}
+{{- define "memberEnv" -}}
+- name: POD
+  valueFrom: { fieldRef: { fieldPath: metadata.name } }
+- { name: DATA_DIR, value: {{ get (.Values.flags | default dict) "data-dir" | default "/data/member" | quote }} }
+- { name: UNFINISHED_RESTORE, value: /data/unfinished-restore }
 {{- end }}
 {{- /* Where a container finds the backup that the section `backup` or `restore` describes. */}}
 {{- define "location" -}}
@@ -87,7 +93,6 @@ securityContext:
 {{- /* `helm upgrade --reuse-values` from the chart 0.4 does not see values.yaml, so the newer defaults are repeated here. */}}
 {{- define "minReadySeconds" -}}{{ include "text" (.Values.rollout).minReadySeconds | default "35" }}{{- end }}
 {{- define "stopDelaySeconds" -}}{{ include "text" (.Values.rollout).stopDelaySeconds | default "10" }}{{- end }}
-{{- define "bumpRevision" -}}{{ include "text" (.Values.restore).bumpRevision | default "1000000000" }}{{- end }}
 {{- /* The server's stop takes less than three request timeouts, each of 5 s and two election timeouts. */}}
 {{- define "gracePeriod" -}}
 {{- $electionMs := get (.Values.flags | default dict) "election-timeout" | default 1000 }}

@@ -8,11 +8,9 @@ loses its volume never comes back with the backup's old data. The container has 
 - name: restore
   {{- include "container" . | nindent 2 }}
   env:
-    - name: POD
-      valueFrom: { fieldRef: { fieldPath: metadata.name } }
+    {{- include "memberEnv" . | nindent 4 }}
     - name: POD_UID
       valueFrom: { fieldRef: { fieldPath: metadata.uid } }
-    - { name: DATA_DIR, value: {{ get $serverFlags "data-dir" | default "/data/member" | quote }} }
     - { name: LOCATION, value: {{ include "location" $restore | quote }} }
   {{- with $restore.secret }}
   envFrom:
@@ -25,9 +23,11 @@ loses its volume never comes back with the backup's old data. The container has 
     - restore
   args:
     {{- include "identity" . | nindent 4 }}
-    {{- if ne (include "bumpRevision" .) "0" }}
-    - --bump-revision={{ include "bumpRevision" . }}
+    {{- with include "text" $restore.bumpRevision }}
+    - --bump-revision={{ . }}
+    {{- if ne . "0" }}
     - --mark-compacted
+    {{- end }}
     {{- end }}
     {{- $shared := pick $serverFlags "data-dir" "wal-dir" "initial-advertise-peer-urls" "initial-cluster" "initial-cluster-token" "hold-cluster-version" }}
     {{- include "flags" $shared | indent 4 }}

@@ -35,6 +35,12 @@ spec:
       containers:
         - name: backup
           {{- include "container" . | nindent 10 }}
+          # Unlike flags, these also serve `quorate ctl` in `kubectl exec`.
+          env:
+            - { name: ETCDCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }} }
+            {{- if include "hasTls" . }}
+            {{- include "clientTlsEnv" . | nindent 12 }}
+            {{- end }}
           {{- with $backup.secret }}
           envFrom:
             - secretRef: { name: {{ include "text" . | quote }} }
@@ -42,13 +48,7 @@ spec:
           command: [quorate, utl, backup, run]
           args:
             - {{ include "location" $backup | quote }}
-            - --endpoints={{ join "," $endpoints }}
             - --metrics-file=/tmp/backup.prom
-            {{- if .Values.tls.enabled }}
-            - --cacert=/tls/ca.crt
-            - --cert=/tls/tls.crt
-            - --key=/tls/tls.key
-            {{- end }}
             {{- include "flags" $backup.flags | indent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
           # Ready means that all keyspaces can be restored to a time in the last five minutes.
@@ -66,7 +66,7 @@ spec:
             {{- if $backup.claim }}
             - { name: backup, mountPath: /backup }
             {{- end }}
-            {{- if .Values.tls.enabled }}
+            {{- if include "hasTls" . }}
             - { name: tls, mountPath: /tls, readOnly: true }
             {{- end }}
       volumes:
@@ -75,8 +75,8 @@ spec:
         - name: backup
           persistentVolumeClaim: { claimName: {{ include "text" . | quote }} }
         {{- end }}
-        {{- if .Values.tls.enabled }}
+        {{- if include "hasTls" . }}
         - name: tls
-          secret: { secretName: {{ include "secret" . | quote }}, defaultMode: 0440 }
+          secret: { secretName: {{ include "secret" (list . "client") | quote }}, defaultMode: 0440 }
         {{- end }}
 {{- end }}

@@ -47,15 +47,22 @@ spec:
         {{- end }}
       {{- else }}
       containers: {{- include "server" . | nindent 8 }}
-      {{- if .Values.tls.enabled }}
+      {{- if include "hasTls" . }}
       volumes:
         - name: tls
-          secret: { secretName: {{ include "secret" . | quote }}, defaultMode: 0440 }
+          secret: { secretName: {{ include "secret" (list . "server") | quote }}, defaultMode: 0440 }
+        {{- if include "isGenerated" . }}
+        - name: peer-tls
+          secret: { secretName: {{ include "secret" (list . "peer") | quote }}, defaultMode: 0440 }
+        {{- end }}
       {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
+        {{- if include "isGenerated" . }}
+        labels: { {{ include "generatedLabel" . }} }
+        {{- end }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
