@@ -1,9 +1,10 @@
 # A small image with the server, its tools and BusyBox's shell. It runs as UID 65532 and stores its data in /data.
 #
 #   packaging/package.sh && docker build -f packaging/Dockerfile -t quorate:0.6.0 target/package/image
-#   docker run -p 2379:2379 -v quorate:/data quorate:0.6.0 \
-#     --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://localhost:2379
+#   docker run --network host -v quorate:/data quorate:0.6.0
 #   docker run -it -v quorate:/data quorate:0.6.0 sh
+#
+# That member listens on the host's localhost only. For other clients, require certificates: see docs/tls.md.
 #
 # For kubeadm, build an image that runs as root and is named etcd (docs/kubernetes.md):
 #

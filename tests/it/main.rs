@@ -13,6 +13,7 @@ mod auth;
 mod bad_input;
 mod btree_threads;
 mod certificates;
+mod chart;
 mod cli_reference_pages;
 mod client;
 mod compat;
