@@ -1,10 +1,11 @@
 # shellcheck shell=bash
 # The steps for the Helm chart (docs/helm.md). They need `services`, and form two chains:
-#   install, [rollout,] backup, restore, [lost_volume,] lost_majority     the releases `store` and `copy`, with TLS and then auth
-#   upgrade, evictions                                                    the release `plain`, from the previous chart
+#   install, [rollout,] backup, restore, [lost_volume,] [lost_majority,] reinstall, lost_volumes
+#     the releases `store`, with the default certificates and then auth, and `copy`, with a certificate of its own
+#   upgrade, evictions
+#     the release `plain`, from the previous chart with its defaults
 
 CHART_PATH=packaging/kubernetes/chart
-POD_TLS=(--cacert /tls/ca.crt --cert /tls/tls.crt --key /tls/tls.key --endpoints https://localhost:2379)
 
 # ---- What a cluster would provide
 
@@ -66,9 +67,9 @@ lab_values() {
   echo "resources: { requests: { cpu: 10m, memory: 64Mi } }"
 }
 
-# ctl POD ARGUMENT...: in a pod with TLS.
+# ctl POD ARGUMENT...
 ctl() {
-  kubectl exec "$1" -- quorate ctl "${POD_TLS[@]}" --command-timeout 60s "${@:2}"
+  kubectl exec "$1" -- quorate ctl --command-timeout 60s "${@:2}"
 }
 
 as_root() {
@@ -135,14 +136,29 @@ under_writes() {
 
 step_install() {
   create_volumes store 0 1 2
-  create_certificate store
   create_backup_claim
   cat >values.yaml <<END
 $(lab_values)
-tls: { enabled: true }
 backup: { enabled: true, claim: backups, location: store }
 END
   manual helm.md Install 1 | follow
+  copy_client_certificate
+
+  local url=https://store.default.svc.cluster.local
+  local anonymous=(on 1 curl -sSf -m 30 --cacert "$WORK/store-tls/ca.crt")
+  local client=("${anonymous[@]}" --cert "$WORK/store-tls/tls.crt" --key "$WORK/store-tls/tls.key")
+  eventually "${client[@]}" $url:2379/v3/kv/put -d '{"key": "YQ=="}'
+  prints '^quorate_server_is_current 1' "${client[@]}" $url:2381/metrics
+
+  refused 'certificate required|reset by peer' "${anonymous[@]}" $url:2379/v3/kv/put -d '{"key": "YQ=="}'
+  refused 'certificate required|reset by peer' "${anonymous[@]}" $url:2381/metrics
+  refused 'connect to server' "${anonymous[@]}" "http://$(pod_address store-0):2382/metrics"
+  refused 'unknown ca|reset by peer' "${client[@]}" --insecure "https://$(pod_address store-0):2380/version"
+}
+
+copy_client_certificate() {
+  mkdir -p store-tls
+  manual helm.md Install 2 | (cd store-tls && follow)
 }
 
 pod_address() {
@@ -185,21 +201,27 @@ step_rollout() {
   under_writes store restart_store
 }
 
+# upgrade_plain HELM_ARGUMENT...
 upgrade_plain() {
-  manual upgrade.md "Upgrade from the chart 0.4" 1 | sed 's/\bstore\b/plain/g' | follow
+  helm "$@"
+  await_rollout statefulset/plain
 }
 
+# Clients without certificates keep working through an upgrade with the old values, and through a rollback.
 step_upgrade() {
+  local previous=()
+  if [ -d previous-image ]; then previous=(--set image.tag=previous); fi
+
   create_volumes plain 0 1 2
-  lab_values | helm install plain ./previous-chart -f -
+  lab_values >plain.yaml
+  helm install plain ./previous-chart -f plain.yaml "${previous[@]}"
   await_rollout statefulset/plain
-  kubectl exec plain-0 -- quorate ctl put precious data
+  ctl plain-0 put precious data
 
-  under_writes plain upgrade_plain
-  prints '^data$' kubectl exec plain-0 -- quorate ctl get precious
-
-  # The procedure's patches must not conflict with the next upgrade.
-  helm upgrade plain $CHART_PATH --reuse-values
+  under_writes plain upgrade_plain upgrade plain $CHART_PATH -f plain.yaml
+  STEP=rollback under_writes plain upgrade_plain rollback plain 1
+  STEP=reuse under_writes plain upgrade_plain upgrade plain $CHART_PATH --reuse-values --set image.tag="$QUORATE_VERSION"
+  prints '^data$' ctl plain-0 get precious
 }
 
 evict() {
@@ -230,9 +252,9 @@ step_evictions() {
 
 # ---- Backups and recovery
 
-# Runs the manual's commands on standard input with a certificate and a password.
+# Runs the manual's commands on standard input with a password.
 follow_as_root() {
-  sed "s|quorate ctl|& ${POD_TLS[*]} --user root:secret --command-timeout 60s|; s|http://|https://|; s|NAMESPACE|default|" | follow
+  sed "s|quorate ctl|& --user root:secret --command-timeout 60s|; s|NAMESPACE|default|" | follow
 }
 
 # follow_for_copy HEADING N: the manual's commands for `store`, applied to `copy`.
@@ -260,10 +282,16 @@ step_backup() {
   ctl store-0 auth enable
 
   kubectl create secret generic backup --from-literal ETCDCTL_USER=root:secret
-  helm upgrade store $CHART_PATH -f values.yaml --set backup.secret=backup
+  sed -i 's/location: store/&, secret: backup/' values.yaml
+  helm upgrade store $CHART_PATH -f values.yaml
   manual helm.md "Back up" 1 | follow
 
   manual helm.md "Back up" 2 | follow_as_root
+  prints shop quorate utl snapshot status backup.db --keyspaces
+  prints '^600$' stat -c %a backup.db
+
+  # Without the password, the snapshot fails, and the earlier file must stay.
+  if manual helm.md "Back up" 2 | follow; then fail "a snapshot was saved without a password"; fi
   prints shop quorate utl snapshot status backup.db --keyspaces
 
   as_root store-0 snapshot save /tmp/copied.db
@@ -272,9 +300,9 @@ step_backup() {
 }
 
 step_restore() {
-  local time pod
+  local time lost_revision pod
   time=$(date -u +%FT%T.%3NZ)
-  as_root store-0 put precious "too late"
+  lost_revision=$(as_root store-0 put precious "too late" -w json | grep -oP '"revision":\K[0-9]+')
   eventually quorate utl backup verify backups/store --to-time "$time"
 
   create_volumes copy 0 1 2
@@ -296,7 +324,7 @@ END
   manual helm.md "Restore into a new release" 2 | follow
 
   for pod in copy-{0,1,2}; do has_data "$pod" "backed up"; done
-  refused compacted as_root copy-0 get precious --rev 2
+  refused compacted as_root copy-0 get precious --rev "$lost_revision"
   if [ -e rollout.acknowledged ]; then
     as_root copy-0 get --prefix rollout/ --keys-only >copy.present
     all_present rollout.acknowledged copy.present
@@ -345,4 +373,45 @@ step_lost_majority() {
   for pod in copy-{0,1,2}; do has_data "$pod" "from the survivor"; done
   as_root copy-1 put precious "after the recovery"
   await_rollout deployment/copy-backup
+}
+
+# from_node_as_root CERTIFICATE_DIRECTORY ARGUMENT...: a client of `store` outside its pods.
+from_node_as_root() {
+  on 1 quorate ctl --endpoints https://store.default.svc.cluster.local:2379 --cacert "$WORK/store-tls/ca.crt" \
+    --cert "$WORK/$1/tls.crt" --key "$WORK/$1/tls.key" --user root:secret --dial-timeout 10s --command-timeout 10s "${@:2}"
+}
+
+# The step `restore` has uninstalled `store`. Its volumes and its clients' certificates work again, until the CAs are replaced.
+step_reinstall() {
+  helm uninstall copy
+  echo "rollout: { minReadySeconds: 0, stopDelaySeconds: 0 }" >>values.yaml
+  manual helm.md Install 1 | follow
+  eventually prints '^too late$' from_node_as_root store-tls get precious
+
+  mv store-tls leaked-tls
+  manual helm.md "Replace the CAs" 1 | follow
+  copy_client_certificate
+  eventually prints '^too late$' from_node_as_root store-tls get precious
+  refused 'unknown certificate authority|connection was closed|reset by peer' from_node_as_root leaked-tls get precious
+}
+
+step_lost_volumes() {
+  local heading="Recover from the loss of all volumes"
+  local time history pod
+  as_root store-0 put precious "before the loss"
+  time=$(date -u +%FT%T.%3NZ)
+  eventually quorate utl backup verify backups/store --to-time "$time"
+  history=$(basename backups/store/*-*/)
+
+  create_volumes store 0 1 2
+  kubectl delete pvc data-store-{0,1,2} --wait=false
+  kubectl delete pod store-{0,1,2}
+  eventually ctl store-0 put precious "in the empty cluster"
+
+  manual helm.md "$heading" 1 | follow
+  manual helm.md "$heading" 2 | sed "s/HISTORY/$history/; s/TIME/$time/" | follow
+  manual helm.md "Recover from the loss of a majority" 4 | follow
+
+  for pod in store-{0,1,2}; do has_data "$pod" "before the loss"; done
+  prints before- kubectl exec store-0 -- ls /data
 }

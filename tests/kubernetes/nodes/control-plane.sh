@@ -5,6 +5,8 @@ PKI=/etc/kubernetes/pki/etcd
 MANIFESTS=/etc/kubernetes/manifests
 TLS="--cacert=$PKI/ca.crt --cert=$PKI/server.crt --key=$PKI/server.key"
 CLUSTER=n1=https://$NET.1:2380,n2=https://$NET.2:2380,n3=https://$NET.3:2380
+# The step `notebook` runs this controller outside the nodes, so the nodes' controller manager must not do its work.
+OUTSIDE_CONTROLLER=clusterrole-aggregation-controller
 
 # etcdctl_in_pod ARGUMENT...: as runbooks call it.
 etcdctl_in_pod() {
@@ -52,7 +54,11 @@ dns: { disabled: true }
 proxy: { disabled: true }
 etcd: { local: { imageRepository: $REGISTRY, imageTag: $KUBEADM_TAG } }
 apiServer: { extraArgs: [{ name: shutdown-delay-duration, value: 5s }, { name: shutdown-watch-termination-grace-period, value: 2s }] }
-controllerManager: { extraArgs: [{ name: leader-elect, value: "false" }, { name: flex-volume-plugin-dir, value: /opt/volumes }] }
+controllerManager:
+  extraArgs:
+    - { name: leader-elect, value: "false" }
+    - { name: flex-volume-plugin-dir, value: /opt/volumes }
+    - { name: controllers, value: "*,bootstrapsigner,tokencleaner,-$OUTSIDE_CONTROLLER" }
 scheduler: { extraArgs: [{ name: leader-elect, value: "false" }] }
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -166,7 +172,7 @@ step_move() {
   stop_with_snapshot
   wait $writer
 
-  for n in 2 3; do move_commands 4 | grep -v kube-apiserver | fill_in $n | follow on $n; done
+  for n in 2 3; do move_commands 4 | sed 's/mv .*kube-apiserver.*/true/' | fill_in $n | follow on $n; done
   move_commands 4 | fill_in 1 | follow on 1
   await_health
 
@@ -198,6 +204,13 @@ shell_container() {
     /usr/bin/entrypoint sh -ec "$2"
 }
 
+# back_up_in_pod NODE: saves backup.db.
+back_up_in_pod() {
+  manual kubernetes.md "Back up and restore" 1 | fill_in "$1" | follow
+  mv backup-*.db backup.db
+  prints '^600$' stat -c %a backup.db
+}
+
 # An etcd operator's backup and restore, with nothing but etcd's commands.
 step_runbook() {
   local n
@@ -206,7 +219,7 @@ step_runbook() {
   prints 'RAFT APPLIED INDEX' etcdctl_in_pod endpoint status --write-out=table
 
   kubectl create configmap kept
-  manual kubernetes.md "Back up and restore" 1 | fill_in 1 | follow
+  back_up_in_pod 1
   prints 'TOTAL KEYS' etcdctl_in_pod snapshot status /tmp/backup.db --write-out=table
   kubectl create configmap later
 
@@ -226,6 +239,64 @@ step_runbook() {
   refused NotFound kubectl get configmap later
 }
 
+# create_part NAME: a role for the resource NAME, which the controller adds to the role `sum`.
+create_part() {
+  kubectl create -f - <<END
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: part-$1, labels: { part-of: sum } }
+rules: [{ apiGroups: [example.com], resources: [$1], verbs: [get] }]
+END
+}
+
+# The controller computes the sum from its informer's cache alone, so the sum shows what that cache holds.
+sum_is() {
+  prints "^$1\$" kubectl get clusterrole sum -o 'jsonpath={.rules[*].resources[*]}'
+}
+
+# Backs up and restores with etcd's own etcdctl, and without --bump-revision. All kubelets and containers restart, and with them
+# the API server. The controller outside the nodes does not, and must still come to see the restored state.
+step_notebook() {
+  local etcdctl=(env ETCDCTL_API=3 "$ETCD_BIN/etcdctl")
+  local n controller tls
+  read -ra tls <<<"$TLS"
+
+  # This user bypasses RBAC. A starting API server refuses other users for a moment, which can make an informer list again by luck.
+  kube-controller-manager --kubeconfig n1/etc/kubernetes/super-admin.conf --controllers "$OUTSIDE_CONTROLLER" \
+    --leader-elect=false --secure-port 0 >controller.log 2>&1 &
+  controller=$!
+  kubectl create clusterrole sum --aggregation-rule part-of=sum
+  create_part kept
+  eventually sum_is kept
+
+  on 1 "${etcdctl[@]}" --endpoints https://127.0.0.1:2379 "${tls[@]}" snapshot save "$WORK/notebook.db"
+  prints 'TOTAL KEYS' "${etcdctl[@]}" snapshot status notebook.db --write-out=table
+
+  # These writes take the controller's watch to a revision that the restored cluster would not reach during this step.
+  for n in {1..500}; do echo "{apiVersion: v1, kind: ConfigMap, metadata: {name: lost-$n}}"$'\n---'; done | kubectl create -f - >/dev/null
+  kubectl delete clusterrole part-kept
+  create_part lost
+  eventually sum_is lost
+
+  for n in 1 2 3; do stop_kubelet_and_containers $n; done
+  for n in 1 2 3; do
+    on $n mv /var/lib/etcd /var/lib/etcd.notebook
+    on $n "${etcdctl[@]}" snapshot restore "$WORK/notebook.db" --name n$n --data-dir /var/lib/etcd --initial-cluster "$CLUSTER" \
+      --initial-advertise-peer-urls "https://$NET.$n:2380" --initial-cluster-token etcd
+  done
+  for n in 1 2 3; do on $n rm /run/kubelet.stopped; done
+
+  await_health
+  eventually has_voters 3
+  kubectl wait nodes --all --for=condition=Ready --timeout="${PATIENCE}s"
+  refused NotFound kubectl get clusterrole part-lost
+
+  # A cache that had outlived the restore would give "lost new", or miss the new part. An informer pauses for at most a minute.
+  create_part new
+  PATIENCE=150 eventually sum_is "kept new"
+  kill $controller
+}
+
 # packaging/kubernetes/static-pod.yaml in the place of kubeadm's manifest.
 step_static_pod() {
   fill_in 2 <"$PROJECT/packaging/kubernetes/static-pod.yaml" | sed s/IfNotPresent/Never/ >n2/own.yaml
@@ -234,6 +305,6 @@ step_static_pod() {
   await_health
 
   eventually kubectl -n kube-system exec etcd-n2 -- true
-  manual kubernetes.md "Back up and restore" 1 | fill_in 2 | follow
+  back_up_in_pod 2
   quorate utl snapshot status backup.db
 }

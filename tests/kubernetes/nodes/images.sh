@@ -18,6 +18,13 @@ add_libraries() {
   done
 }
 
+# image_files BINARY DIRECTORY: what packaging/package.sh leaves in target/package/image.
+image_files() {
+  mkdir -p "$2/data"
+  "$PROJECT/packaging/image-root.sh" "$1" "$2/$ARCH"
+  add_libraries "$2/$ARCH" "$1"
+}
+
 # build_image NAME NODES BUILD_ARGUMENT...
 build_image() {
   local buildah=(buildah --storage-driver vfs --root /var/lib/images --runroot /run/images)
@@ -57,6 +64,7 @@ step_images() {
   local dockerfile=(-f "$PROJECT/packaging/Dockerfile" --build-arg "TARGETARCH=$ARCH")
   build_image "$REGISTRY/quorate:$QUORATE_VERSION" "1 2 3" "${dockerfile[@]}" image
   build_image "$REGISTRY/etcd:$KUBEADM_TAG" "1 2 3" "${dockerfile[@]}" --build-arg RUN_AS=0:0 image
+  if [ -d previous-image ]; then build_image "$REGISTRY/quorate:previous" "1 2 3" "${dockerfile[@]}" previous-image; fi
 }
 
 # image_prints PATTERN NAME ARGUMENT...: as `docker run IMAGE ARGUMENT...`, which keeps the entry point.

@@ -7,11 +7,13 @@
 #   TOOLS=DIRECTORY   what install.sh has installed
 #   IMAGE=DIRECTORY   the image's files; by default target/package/image, from packaging/package.sh
 #   QUORATE=FILE      for development: make the image from this binary instead
+#   PREVIOUS=FILE     the previous release's binary, for the step `upgrade`; without it, only the chart is upgraded
 #   CHART=DIRECTORY   another chart, to see a step fail with it
 #   WORK=DIRECTORY    a new directory for the nodes' files and each STEP.log; by default below /tmp. It is kept
 #
 # Every user must be able to read these and the repository, and none may be below /etc, /var, /run, /opt or /root.
-# The steps are in control-plane.sh and chart.sh; the first must be `kubeadm`. `a,b+c` runs a and then b, and c beside them.
+# The steps are in control-plane.sh, chart.sh and releases.sh; the first must be `kubeadm`.
+# `a,b+c` runs a and then b, and c beside them.
 #
 # Everything runs as an unprivileged user, in a network without a way out, and ends with the script. No image is pulled.
 # There are no cgroups, so limits on resources have no effect. Only the first node has an API server and kube-proxy.
@@ -21,12 +23,12 @@ SELF=$(realpath "$0")
 HERE=$(dirname "$SELF")
 PROJECT=$(realpath "$HERE/../../..")
 
-ALL_STEPS=(kubeadm move rejoin runbook static_pod services
-  "install,rollout,backup,restore,lost_volume,lost_majority+upgrade,evictions,entrypoint")
-# Release 0.4.0, whose chart the step `upgrade` starts from.
-PREVIOUS_RELEASE=21e25368
+ALL_STEPS=(kubeadm move rejoin runbook notebook static_pod services
+  "install,rollout,backup,restore,lost_volume,lost_majority,reinstall,lost_volumes+upgrade,evictions,entrypoint,releases")
+# Release 0.5.0, whose chart the steps `upgrade` and `releases` start from.
+PREVIOUS_RELEASE=1b4d005d
 
-for part in helpers lab images control-plane chart; do
+for part in helpers lab images control-plane chart releases; do
   # shellcheck source=/dev/null
   . "$HERE/$part.sh"
 done
@@ -41,6 +43,8 @@ check_arguments() {
   elif [ ! -x "$IMAGE/$ARCH/usr/bin/quorate" ]; then
     fail "$IMAGE has no image for $ARCH: run packaging/package.sh, or set QUORATE"
   fi
+
+  [ -z "${PREVIOUS:-}" ] || [ -x "$PREVIOUS" ] || fail "PREVIOUS=$PREVIOUS is not an executable file"
 
   for step in $(tr +, " " <<<"$*"); do
     declare -F "step_$step" >/dev/null || fail "there is no step $step; the steps are: ${ALL_STEPS[*]}"
@@ -57,12 +61,11 @@ prepare() {
 
   if [ -n "${QUORATE:-}" ]; then
     echo "testing $QUORATE, not the packaged image"
-    mkdir -p "$WORK/image/data"
-    "$PROJECT/packaging/image-root.sh" "$QUORATE" "$WORK/image/$ARCH"
-    add_libraries "$WORK/image/$ARCH" "$QUORATE"
+    image_files "$QUORATE" "$WORK/image"
   else
     cp -a "$IMAGE" "$WORK/image"
   fi
+  if [ -n "${PREVIOUS:-}" ]; then image_files "$PREVIOUS" "$WORK/previous-image"; fi
 
   # The manual's commands name the chart by this path.
   mkdir -p "$WORK/packaging/kubernetes" "$WORK/previous-chart"
