@@ -36,11 +36,11 @@ uninstall_keeping_claims() {
 check_previous_release() {
   helm install "$1" ./previous-chart "${@:3}"
   keeps_access "$1" upgrade "$1" "$CHART_PATH" --reuse-values
-  keeps_access "$1" upgrade "$1" "$CHART_PATH" --reset-values
+  keeps_access "$1" upgrade "$1" "$CHART_PATH" --reset-values "${@:3}"
   keeps_access "$1" upgrade "$1" "$CHART_PATH" --reuse-values
   keeps_access "$1" rollback "$1" 1
-  keeps_access "$1" upgrade "$1" "$CHART_PATH" --reset-values
-  prints "listen-client-urls=$2://" helm template "$1" "$CHART_PATH" --dry-run=server
+  keeps_access "$1" upgrade "$1" "$CHART_PATH" --reset-values "${@:3}"
+  prints "listen-client-urls=$2://" helm template "$1" "$CHART_PATH" --dry-run=server "${@:3}"
 
   uninstall_keeping_claims "$1" 2
   refused 'cannot tell whether its member used TLS' helm install "$1" "$CHART_PATH"
@@ -113,6 +113,9 @@ step_releases() {
   helm uninstall open
 
   check_previous_release own https --set tls.enabled=true
+  helm install own "$CHART_PATH" --set tls.enabled=true
+  refused 'these values name none' helm upgrade own "$CHART_PATH" --reset-values
+  helm uninstall own
 
   helm install single "$CHART_PATH" --set replicas=1
   uninstall_keeping_claims single 0

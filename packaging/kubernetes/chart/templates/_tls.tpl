@@ -20,6 +20,8 @@
   {{- if and (not $isUnset) (not $tls.enabled) }}none
   {{- else if and (eq $installed "generated") $hasOwn }}
     {{- fail "the release has generated certificates, and a rollout to others would split its members. See \"Replace the CAs\" in docs/helm.md" }}
+  {{- else if and (eq $installed "supplied") (not $tls.enabled) (not $hasOwn) }}
+    {{- fail "the release has a certificate of its own, but these values name none. Repeat its tls settings, or pass --reuse-values" }}
   {{- else if or (eq $installed "generated") (and $installed $isUnset) }}{{ $installed }}
   {{- else if or $tls.enabled $hasOwn }}supplied
   {{- else }}generated
