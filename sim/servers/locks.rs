@@ -5,12 +5,15 @@
 //! is checked against the model's owner at the response's revision, which fails as soon as one
 //! client is let in early, whether or not the previous owner is still active.
 //!
+//! Some calls are given up and repeated with the same lease, so the first attempt's member cleans up
+//! while the second attempt waits or wins.
+//!
 //! The random workload sometimes deletes the keys and compacts the history under the waiters.
 
 use super::auth::user_of;
 use super::retry::Client;
 use super::rpc::{Channel, is};
-use super::select::race;
+use super::select::{First, race};
 use super::session::Session;
 use super::spreading::Kind;
 use super::tasks;
@@ -28,7 +31,9 @@ use quorate::api::proto::v3electionpb::election_client::ElectionClient;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate::api::proto::{v3electionpb as election, v3lockpb};
 use quorate::kv::types::auth::ROOT;
-use quorate::kv::types::command::{PutRequest, RangeRequest, SortOrder, SortTarget};
+use quorate::kv::types::command::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
+};
 use quorate::kv::types::reply::KeyValue;
 use quorate::kv::types::{ApiError, Command, KeyRange, LeaseId, Term};
 use quorate_dst::ensure;
@@ -36,6 +41,7 @@ use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::CALL_INTERVAL_US;
 use quorate_dst::kit::raft::Checked;
 use quorate_engine::types::version::ClusterVersion;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tonic::{Response, Status};
@@ -134,20 +140,59 @@ impl Contender {
         }
     }
 
-    async fn hold(&self) {
+    /// Asks for `name`, sometimes beside an earlier attempt that the client gives up meanwhile.
+    async fn acquire<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        keyspace: &Keyspace,
+        (name, lease): (&str, LeaseId),
+        attempt: impl Fn(Channel) -> F,
+    ) -> Result<T, Status> {
+        if self.session.draw(3) > 0 {
+            return self.write(keyspace, attempt).await.inspect_err(|status| {
+                self.check(keyspace, |model| check_withdrawn(model, name, lease, status));
+            });
+        }
+
+        // A member learns late that its client has left, so the two attempts can overlap in any way.
+        let (session, world) = (&self.session, &self.world);
+        let pause = || world.sleep_us(session.draw(1 + world.round_trips_us(session.draw(4))));
+        let first = async {
+            race(self.write(keyspace, &attempt), pause()).await;
+            std::future::pending::<Infallible>().await
+        };
+        let second = async {
+            pause().await;
+            self.write(keyspace, &attempt).await
+        };
+
+        let First::B(outcome) = race(first, second).await;
+        outcome
+    }
+
+    /// Holds a name whose `key` has existed since revision `since`.
+    async fn hold(&self, keyspace: &Keyspace, key: &Bytes, since: i64) {
         self.world.recorder.mattered(Fault::Locks);
         let hold_us = self.session.draw(self.pace.hold_us_max);
         self.world.sleep_us(hold_us).await;
+
+        let checker = lock(&self.world.checker);
+        let model = checker.history.model(keyspace.group);
+        let changes = model.changes(&KeyRange::single(key.clone()), since, model.revision());
+        let deletion = changes.iter().find(|change| change.kv.is_none());
+        let command =
+            deletion.and_then(|it| checker.history.command_of(keyspace.group, it.revision));
+        let checked = command.map_or(Ok(()), |command| check_kept(key, command));
+
+        drop(checker);
+        self.world.recorder.check(checked);
     }
 
     async fn lock(&self, keyspace: &Keyspace, lease: LeaseId) -> Result<(), Status> {
         let request = &v3lockpb::LockRequest { name: LOCK.into(), lease: lease.0 };
         let lock = |channel| async { LockClient::new(channel).lock(request.clone()).await };
-        let locked = self.write(keyspace, lock).await.inspect_err(|status| {
-            self.check(keyspace, |model| check_withdrawn(model, LOCK, lease, status));
-        })?;
+        let locked = self.acquire(keyspace, (LOCK, lease), lock).await?;
         self.check(keyspace, |model| check_lock(model, LOCK, &locked));
-        self.hold().await;
+        self.hold(keyspace, &locked.key, locked.header.map_or(0, |it| it.revision)).await;
 
         let request = &v3lockpb::UnlockRequest { key: locked.key };
         let unlock = |channel| async { LockClient::new(channel).unlock(request.clone()).await };
@@ -159,13 +204,10 @@ impl Contender {
         let value = Bytes::from(lease.to_string());
         let request = &election::CampaignRequest { name: ELECTION.into(), lease: lease.0, value };
         let campaign = |channel| async { client(channel).campaign(request.clone()).await };
-        let elected = self.write(keyspace, campaign).await.inspect_err(|status| {
-            self.check(keyspace, |model| check_withdrawn(model, ELECTION, lease, status));
-        })?;
-        let leader = elected.leader;
-        let created = leader.as_ref().map_or(0, |leader| leader.rev);
-        self.check(keyspace, |model| check_elected(model, created));
-        self.hold().await;
+        let leader = self.acquire(keyspace, (ELECTION, lease), campaign).await?.leader;
+        let won = leader.clone().unwrap_or_default();
+        self.check(keyspace, |model| check_elected(model, won.rev));
+        self.hold(keyspace, &won.key, won.rev).await;
 
         let request = &election::ProclaimRequest { leader: leader.clone(), value: "news".into() };
         let proclaim = |channel| async { client(channel).proclaim(request.clone()).await };
@@ -265,6 +307,18 @@ fn check_lock(model: &Model, name: &str, locked: &v3lockpb::LockResponse) -> Che
     Ok(())
 }
 
+/// Checks the command that has deleted an owner's key before its release. Leases expire, and the random
+/// workload deletes whole ranges, but only the services name the key itself.
+fn check_kept(key: &Bytes, command: &Command) -> Checked {
+    let names_key = |op: &RequestOp| matches!(op, RequestOp::DeleteRange(delete) if delete.range == KeyRange::single(key.clone()));
+    ensure!(
+        !matches!(command, Command::Txn(txn) if txn.success.iter().any(names_key)),
+        "lock-holder",
+        "the key {key:?} was deleted while its client held the name, which lets in a second: {command:?}"
+    );
+    Ok(())
+}
+
 /// Checks that a call which has failed with `server stopped` has left no key (docs/failures.md).
 fn check_withdrawn(model: &Model, name: &str, lease: LeaseId, status: &Status) -> Checked {
     let key = format!("{name}/{:x}", lease.0);
@@ -311,6 +365,12 @@ pub fn self_check() {
     control("lock-owner", |corrupt| {
         let key = if corrupt { "lock/a" } else { "lock/b" }.into();
         check_lock(&model, LOCK, &v3lockpb::LockResponse { header: header(3), key })
+    });
+    control("lock-holder", |corrupt| {
+        let range = if corrupt { KeyRange::single("lock/b") } else { KeyRange::new("l", "m") };
+        let success = vec![RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })];
+        let txn = TxnRequest { compare: vec![], success, failure: vec![] };
+        check_kept(&"lock/b".into(), &Command::Txn(txn))
     });
     control("lock-left-behind", |corrupt| {
         let lease = LeaseId(if corrupt { 0xa } else { 0xc });

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::v3electionpb as election;
+use quorate::api::proto::v3lockpb;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -139,6 +140,13 @@ impl<'a> Runner<'a> {
     }
 
     async fn step(&mut self, at: usize, op: Op) -> Result<(), Difference> {
+        // Unlike etcd, Quorate writes a contender's key again if it exists, which takes a revision.
+        if let Op::Call(call) | Op::Json(call) = &op
+            && let Some(key) = contender_key(call)
+        {
+            self.call(at, Call::Unlock(v3lockpb::UnlockRequest { key })).await?;
+        }
+
         match op {
             Op::Call(call) => self.call(at, call).await.map(|_| ()),
             Op::Json(mut call) => {
@@ -376,6 +384,16 @@ impl<'a> Runner<'a> {
         }
         Err(Difference { at, request, etcd: format!("{etcd:?}"), ours: format!("{ours:?}") })
     }
+}
+
+/// Returns the key that a `Lock` or `Campaign` puts.
+fn contender_key(call: &Call) -> Option<Bytes> {
+    let (name, lease) = match call {
+        Call::Lock(lock) => (&lock.name, lock.lease),
+        Call::Campaign(campaign) => (&campaign.name, campaign.lease),
+        _ => return None,
+    };
+    Some([name, format!("/{lease:x}").as_bytes()].concat().into())
 }
 
 fn granted(answer: &Answer) -> Option<i64> {

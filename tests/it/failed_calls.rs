@@ -128,10 +128,11 @@ async fn a_repeated_call_survives_the_cleanup_of_the_first() {
     wait::until_async("the second call has arrived", async || waiter_key().await.value == "second")
         .await;
 
-    let shared = waiter_key().await.create_revision;
+    // A cleanup that has no effect cannot be observed.
+    let shared = waiter_key().await;
     first.abort();
-    wait::until_async("the key is put again", async || waiter_key().await.create_revision > shared)
-        .await;
+    sleep(Duration::from_millis(300)).await;
+    assert_eq!(waiter_key().await, shared);
 
     LeaseClient::new(channel).lease_revoke(pb::LeaseRevokeRequest { id: holder }).await.unwrap();
     second.await.unwrap().unwrap();

@@ -18,7 +18,7 @@ fn chaos_seconds() -> u64 {
 }
 
 /// Returns the index of the member that reports itself as the leader.
-async fn leader(clients: &[Client]) -> Option<usize> {
+pub async fn leader(clients: &[Client]) -> Option<usize> {
     for (at, client) in clients.iter().enumerate() {
         if client.is_leader().await {
             return Some(at);

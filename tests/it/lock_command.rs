@@ -1,4 +1,5 @@
-//! Tests how `quorate ctl lock NAME COMMAND` handles signals, and what the command inherits.
+//! Tests how `quorate ctl lock NAME COMMAND` handles signals and the loss of its lock, and what the command
+//! inherits.
 
 use crate::harness::{Cluster, CommandOutput, tools};
 use quorate_test_support::process::{Process, Signal};
@@ -42,6 +43,87 @@ fn sigterm_is_forwarded_and_the_lock_is_held_until_the_command_exits() {
     let status = wait::until("quoratectl exits", || holder.exit_status());
     assert_eq!(status.code(), Some(7));
     assert!(!is_locked(&cluster), "the lock was not released");
+}
+
+/// Starts a holder of the lock `job`, and waits until its command runs. That command ignores SIGTERM, and so
+/// does an orphan of it in another session. Both keep a lock on the file `running`.
+fn stubborn_holder(cluster: &Cluster, ttl: &str) -> Process {
+    let script =
+        "trap '' TERM; exec 9>running; flock 9; (setsid sleep 60 &); touch started; sleep 60";
+    let holder = Process::spawn(&mut ctl(cluster, &["lock", ttl, "job", "--", "sh", "-c", script]));
+    wait::until("the command starts", || {
+        std::fs::remove_file(cluster.dir.path().join("started")).is_ok()
+    });
+    holder
+}
+
+fn is_running(cluster: &Cluster) -> bool {
+    std::fs::File::open(cluster.dir.path().join("running")).unwrap().try_lock().is_err()
+}
+
+#[track_caller]
+fn assert_fails(mut holder: Process) {
+    assert_eq!(wait::until("quoratectl exits", || holder.exit_status()).code(), Some(1));
+}
+
+#[test]
+fn a_command_ends_before_the_next_holder_starts() {
+    let cluster = Cluster::start("lock-tool-lost", 1, &[]);
+
+    for signal in [Signal::KILL, Signal::STOP] {
+        let holder = stubborn_holder(&cluster, "--ttl=4");
+        holder.signal(signal);
+
+        let next = ctl(&cluster, &["lock", "job", "--", "flock", "--nonblock", "running", "true"])
+            .status();
+        assert!(next.unwrap().success(), "two commands ran at once after {signal:?}");
+        if signal == Signal::STOP {
+            holder.signal(Signal::CONT);
+            assert_fails(holder);
+        }
+    }
+}
+
+#[test]
+fn a_command_is_stopped_if_no_renewal_succeeds() {
+    let cluster = Cluster::start("lock-no-renewal", 1, &[]);
+    let holder = stubborn_holder(&cluster, "--ttl=4");
+
+    cluster.members[0].signal(Signal::STOP);
+    wait::until("the command ends", || !is_running(&cluster));
+    cluster.members[0].signal(Signal::CONT);
+    assert_fails(holder);
+}
+
+#[test]
+fn a_holder_learns_at_once_that_its_key_is_deleted() {
+    let cluster = Cluster::start("lock-deleted", 1, &[]);
+    let delete =
+        || assert!(ctl(&cluster, &["del", "job/", "--prefix"]).output().unwrap().status.success());
+
+    // No renewal is due during the test.
+    let holder = stubborn_holder(&cluster, "--ttl=3600");
+    delete();
+    assert_fails(holder);
+    wait::until("the command ends", || !is_running(&cluster));
+
+    for args in [&["lock", "--ttl=3600", "job"][..], &["elect", "job", "me"]] {
+        let printed = cluster.dir.path().join("printed");
+        let holder =
+            Process::spawn(ctl(&cluster, args).stdout(std::fs::File::create(&printed).unwrap()));
+        wait::until("it holds the name", || printed.metadata().unwrap().len() > 0);
+        delete();
+        assert_fails(holder);
+    }
+}
+
+#[test]
+fn a_command_that_cannot_start_is_reported_and_frees_the_lock() {
+    let cluster = Cluster::start("lock-no-command", 1, &[]);
+    let output = ctl(&cluster, &["lock", "--ttl=3600", "job", "./missing"]).output().unwrap();
+
+    CommandOutput::from(output).fails("No such file");
+    assert!(!is_locked(&cluster));
 }
 
 /// Runs a command with transparent huge pages on or off, and returns its output. It cannot inherit

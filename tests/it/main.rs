@@ -46,6 +46,7 @@ mod install;
 mod ipv6_zones;
 mod keyspaces;
 mod lock_command;
+mod lock_holders;
 mod lost_disk;
 mod membership;
 mod memory;

@@ -74,6 +74,12 @@ fn keyspaces() {
 
 #[requires(quorate, etcdctl)]
 #[test]
+fn locks() {
+    run_page("locks.md", "127.3.114");
+}
+
+#[requires(quorate, etcdctl)]
+#[test]
 fn users() {
     run_page("users.md", "127.3.9");
 }

@@ -1,5 +1,9 @@
 //! The `lock` and `elect` commands. The lock or leadership is tied to a lease, which is kept alive
-//! while it is held.
+//! while it is held. The commands fail as soon as they may have lost it.
+
+mod descendants;
+mod session;
+pub mod supervisor;
 
 use super::connection::{RETRY_DELAY, why_closed};
 use super::output::Renderings;
@@ -8,17 +12,15 @@ use crate::signals::signal;
 use bytes::Bytes;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
-use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::v3electionpb::election_client::ElectionClient;
 use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use quorate::api::proto::v3lockpb::LockRequest;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate::kv::types::ApiError;
 use quorate_engine::io::biased_select;
-use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
+use session::{Ownership, Session};
 use std::cell::Cell;
 use std::future::Future;
-use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind};
 use tonic::Status;
@@ -28,7 +30,8 @@ const ELECTION_TTL: i64 = 60;
 
 #[derive(Args)]
 pub struct Lock {
-    /// Lock name, and an optional command to run while the lock is held
+    /// Lock name, and an optional command to run while the lock is held. If the lock is lost or this
+    /// tool is killed, the command and its descendants are stopped
     #[arg(value_name = "NAME [COMMAND]")]
     args: Vec<String>,
     /// TTL of the lock's lease, in seconds. If the lock holder dies, the lock is released when the
@@ -74,67 +77,24 @@ async fn across_restarts<T>(
     }
 }
 
-/// The lease of a lock or a campaign.
-struct Session {
-    lease: i64,
-    ttl: i64,
-    /// Whether the lock has been acquired or the election won.
-    has_won: Cell<bool>,
+/// Returns the result of an interrupted `lock` or `elect` command: success if it held the lock or
+/// leadership, and an error if it was still waiting.
+fn after_interrupt(has_won: bool) -> CommandResult {
+    match has_won {
+        true => Ok(()),
+        false => Err(Failure::new(1, "context canceled")),
+    }
 }
 
-impl Session {
-    async fn begin(ctl: &Ctl, ttl: i64) -> Result<Session, Failure> {
-        let member = ctl.connection.any_stream().await?;
-        let request = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted = LeaseClient::new(member).lease_grant(request).await?.into_inner();
-        let has_won = Cell::new(false);
-        Ok(Session { lease: granted.id, ttl: granted.ttl, has_won })
+/// Prints the owner's key, and returns once it is deleted.
+async fn announce(ctl: &Ctl, session: &Session, owned: &Ownership) -> CommandResult {
+    let reply = owned.read(ctl).await?;
+    if !owned.is_in(&reply) {
+        return Err(Failure::new(1, "lock lost on init"));
     }
 
-    /// Returns the result of an interrupted `lock` or `elect` command: success if the session held
-    /// the lock or leadership, and an error if it was still waiting.
-    fn interrupted(&self) -> CommandResult {
-        match self.has_won.get() {
-            true => Ok(()),
-            false => Err(Failure::new(1, "context canceled")),
-        }
-    }
-
-    /// Keeps the lease alive, and returns once the lease may have expired. Another client may then
-    /// hold the lock or leadership.
-    async fn keep_alive_until_lost(&self, ctl: &Ctl) {
-        let ttl = Duration::from_secs(self.ttl.unsigned_abs());
-        let mut renewed_at = Instant::now();
-        loop {
-            // The TTL has been running while a slow answer was on its way.
-            tokio::time::sleep_until((renewed_at + ttl / 3).into()).await;
-
-            let sent_at = Instant::now();
-            let Some(left) = (renewed_at + ttl).checked_duration_since(sent_at) else { return };
-            match tokio::time::timeout(left, ctl.renew(self.lease)).await {
-                Ok(Ok(response)) if response.ttl <= 0 => return,
-                Ok(Ok(_)) => renewed_at = sent_at,
-                Ok(Err(_)) => tokio::time::sleep(RETRY_DELAY).await,
-                Err(_) => return,
-            }
-        }
-    }
-
-    /// Revokes the lease, which releases the lock or leadership.
-    async fn end(&self, ctl: &Ctl) {
-        let request = pb::LeaseRevokeRequest { id: self.lease };
-        // Ignore errors: if the revocation fails, the lease still expires after its TTL.
-        if let Ok(mut leases) = ctl.leases().await {
-            let _ = leases.lease_revoke(request).await;
-        }
-    }
-
-    async fn print(&self, ctl: &Ctl, key: &Bytes) -> Result<pb::RangeResponse, Failure> {
-        let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let reply = ctl.kv().await?.range(request).await?.into_inner();
-        print(ctl, &reply)?;
-        Ok(reply)
-    }
+    print(ctl, &reply)?;
+    Err(session.until_deleted(ctl, owned).await)
 }
 
 fn print(ctl: &Ctl, reply: &pb::RangeResponse) -> CommandResult {
@@ -156,9 +116,11 @@ impl Lock {
         // the lock is acquired is then still forwarded to the child process.
         let sigterm = signal(SignalKind::terminate())?;
         let session = Session::begin(ctl, self.ttl).await?;
+        let has_won = Cell::new(false);
+
         let stop = async {
             interrupted.await;
-            if session.has_won.get() && !exec.is_empty() {
+            if has_won.get() && !exec.is_empty() {
                 // This process was told to stop, but it keeps the lock until the child process
                 // exits. The child decides whether to exit, because it gets the same signal: SIGINT
                 // directly from the terminal, or SIGTERM forwarded by this process.
@@ -166,99 +128,60 @@ impl Lock {
             }
         };
         let done = biased_select! {
-            done = self.hold(ctl, &session, name, exec, sigterm) => done,
-            () = stop => session.interrupted(),
+            done = hold(ctl, &session, &has_won, name, exec, sigterm) => done,
+            () = stop => after_interrupt(has_won.get()),
         };
+
         session.end(ctl).await;
         done
     }
-
-    async fn hold(
-        &self,
-        ctl: &Ctl,
-        session: &Session,
-        name: &str,
-        exec: &[String],
-        sigterm: Signal,
-    ) -> CommandResult {
-        let request = LockRequest { name: name.to_string().into(), lease: session.lease };
-        let lock = async |member| LockClient::new(member).lock(request.clone()).await;
-
-        // One future for all phases, so that acquiring the lock discards no renewal.
-        let mut lost = std::pin::pin!(session.keep_alive_until_lost(ctl));
-        let locked = biased_select! {
-            locked = across_restarts(ctl, lock) => locked?.into_inner(),
-            () = lost.as_mut() => return Err(expired()),
-        };
-        session.has_won.set(true);
-        let [program, args @ ..] = exec else {
-            let printed = biased_select! {
-                printed = session.print(ctl, &locked.key) => printed?,
-                () = lost.as_mut() => return Err(expired()),
-            };
-            if printed.kvs.is_empty() {
-                return Err(Failure::new(1, "lock lost on init"));
-            }
-            lost.await;
-            return Err(expired());
-        };
-
-        crate::huge_pages::restore();
-        let mut command = Command::new(program);
-        command.args(args).env("ETCD_LOCK_KEY", String::from_utf8_lossy(&locked.key).as_ref());
-        command.env("ETCD_LOCK_REV", locked.header.unwrap_or_default().revision.to_string());
-        // The lock is held until the child process exits, even after an interrupt.
-        let mut running = std::pin::pin!(run(command, sigterm));
-        let ended = biased_select! {
-            ended = running.as_mut() => ended?,
-            () = lost => {
-                eprintln!("session expired: the lock is lost, but the command is still running. \
-                    Another client may now acquire the lock");
-                running.await?
-            },
-        };
-        match ended.code().and_then(|code| code.try_into().ok()).unwrap_or(1) {
-            0 => Ok(()),
-            code => Err(Failure::new(code, format!("exit status {code}"))),
-        }
-    }
 }
 
-fn expired() -> Failure {
-    Failure::new(1, "session expired")
-}
+/// Acquires the lock, and holds it while `exec` runs, or without a command until it is lost.
+async fn hold(
+    ctl: &Ctl,
+    session: &Session,
+    has_won: &Cell<bool>,
+    name: &str,
+    exec: &[String],
+    sigterm: Signal,
+) -> CommandResult {
+    let request = LockRequest { name: name.to_string().into(), lease: session.lease };
+    let lock = async |member| LockClient::new(member).lock(request.clone()).await;
 
-/// Runs a child process and waits for it without blocking the async runtime. Each SIGTERM that
-/// `sigterm` receives is forwarded to the child.
-async fn run(mut command: Command, mut sigterm: Signal) -> Result<ExitStatus, Failure> {
-    let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
-    let pid = Pid::from_child(&child);
-    let (sender, mut exited) = tokio::sync::oneshot::channel();
-    let waiting = quorate_engine::io::threads::spawn("child", move || {
-        // Wait for the child to exit, but do not reap it (NOWAIT). The loop below may still send it
-        // a signal, so its process ID must not be reused yet. If `waitid` fails, `child.wait()`
-        // reports the error later.
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        let _ = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options));
-        let _ = sender.send(());
-    });
-    if let Err(error) = waiting {
-        // The command must not outlive the lock.
-        child.kill()?;
-        child.wait()?;
-        return Err(error.into());
+    // One future for all phases, so that acquiring the lock discards no renewal.
+    let mut expired = std::pin::pin!(session.keep_alive_until_lost(ctl));
+    let locked = biased_select! {
+        failure = expired.as_mut() => return Err(failure),
+        locked = across_restarts(ctl, lock) => locked?.into_inner(),
+    };
+    has_won.set(true);
+    let owned = Ownership { key: locked.key, revision: locked.header.unwrap_or_default().revision };
+
+    if exec.is_empty() {
+        return biased_select! {
+            failure = expired => Err(failure),
+            done = announce(ctl, session, &owned) => done,
+        };
     }
-    loop {
+
+    let variables = [
+        ("ETCD_LOCK_KEY", String::from_utf8_lossy(&owned.key).into_owned()),
+        ("ETCD_LOCK_REV", owned.revision.to_string()),
+    ];
+    let lost = async {
         biased_select! {
-            _ = &mut exited => break,
-            _ = sigterm.recv() => {
-                if let Err(error) = kill_process(pid, rustix::process::Signal::TERM) {
-                    eprintln!("cannot forward SIGTERM to the command: {error}");
-                }
-            },
+            failure = expired => failure,
+            failure = session.until_deleted(ctl, &owned) => failure,
         }
+    };
+    supervisor::run(exec, variables, session, sigterm, lost).await?;
+
+    // The command may have ended before the news of a deletion arrived.
+    match owned.is_lost(ctl).await {
+        true => Err(session::deleted()),
+        false => Ok(()),
     }
-    child.wait().map_err(|error| Failure::new(1, error.to_string()))
 }
 
 impl Elect {
@@ -310,20 +233,22 @@ async fn campaign(
     interrupted: impl Future<Output = ()>,
 ) -> CommandResult {
     let session = Session::begin(ctl, ELECTION_TTL).await?;
+    let has_won = Cell::new(false);
+
     let leading = async {
         let [name, value] = [name, proposal].map(|text| Bytes::from(text.to_string()));
         let request = CampaignRequest { name, lease: session.lease, value };
         let campaign = async |member| ElectionClient::new(member).campaign(request.clone()).await;
         let won = across_restarts(ctl, campaign).await?.into_inner().leader.unwrap_or_default();
-        session.has_won.set(true);
-        session.print(ctl, &won.key).await?;
-        std::future::pending().await
+        has_won.set(true);
+        announce(ctl, &session, &Ownership { key: won.key, revision: won.rev }).await
     };
     let done = biased_select! {
+        failure = session.keep_alive_until_lost(ctl) => Err(failure),
         done = leading => done,
-        () = session.keep_alive_until_lost(ctl) => Err(expired()),
-        () = interrupted => session.interrupted(),
+        () = interrupted => after_interrupt(has_won.get()),
     };
+
     // Revoking the lease deletes the key, so the next candidate becomes leader at once.
     session.end(ctl).await;
     done

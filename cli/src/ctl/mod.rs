@@ -215,6 +215,10 @@ impl From<Failure> for String {
 /// Runs `quoratectl` with `args`, whose first element is the program name. Returns the exit code
 /// and any output that remains to be printed.
 pub fn run(args: Vec<OsString>) -> Exit {
+    if args.get(1).is_some_and(|first| first == locks::supervisor::ARGUMENT) {
+        return exit_of(wait_for(Box::pin(locks::supervisor::main(&args[2..]))));
+    }
+
     let version = super::tool_version(&args, "quoratectl");
     let has_timeout = long_operations::has_timeout(&args);
     let mut cli: Cli = match parse_command_line(command(), args) {
@@ -230,7 +234,11 @@ pub fn run(args: Vec<OsString>) -> Exit {
         };
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     unknown_variables(variables).iter().for_each(|line| eprintln!("{line}"));
-    match cli.run(&version) {
+    exit_of(cli.run(&version))
+}
+
+fn exit_of(result: CommandResult) -> Exit {
+    match result {
         Ok(()) => Exit::print(""),
         Err(Failure { code, text }) if text.is_empty() => Exit::fail(code, ""),
         Err(Failure { code, text }) => Exit::fail(code, terminal::error_line(&text)),

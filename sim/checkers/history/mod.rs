@@ -183,6 +183,13 @@ impl History {
         &self.groups[&group].model
     }
     /// Returns the time until which a client may rely on the lease, if any was promised.
+
+    /// Returns the command that has created `revision`.
+    pub fn command_of(&self, group: GroupId, revision: i64) -> Option<&Command> {
+        let mut applied = self.groups[&group].positions.values();
+        applied.find(|it| it.outcome.revision == revision).map(|it| &it.command)
+    }
+
     pub fn lease_promised_until(&self, group: GroupId, id: LeaseId) -> Option<u64> {
         self.groups.get(&group)?.leases.trusted_until(id)
     }

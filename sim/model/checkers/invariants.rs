@@ -48,6 +48,7 @@ quorate_dst::rules! {
     "lost-update": "at most one compare-and-swap succeeds on each revision of a key",
     "mutual-exclusion": "a lock has at most one holder at a time, and its fencing tokens never decrease",
     "lock-owner": "the Lock service grants a lock only to the oldest key that is waiting for it",
+    "lock-holder": "the owner of a lock or election keeps its key, whatever its earlier calls still do",
     "lock-left-behind": "a `Lock` or `Campaign` that fails with `server stopped` leaves no key",
     "election-leader": "the Election service elects and reports only the oldest candidate",
     // Leases.

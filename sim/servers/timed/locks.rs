@@ -13,6 +13,8 @@ const TTL_ELECTIONS: u64 = 100;
 
 /// A `Lock` puts its key, looks for older ones, and confirms that its own still exists.
 const LOCK: [Demand; 3] = [Demand::Write, Demand::Read, Demand::Read];
+/// An `Unlock` reads which write it is to delete.
+const UNLOCK: [Demand; 2] = [Demand::Read, Demand::Write];
 
 pub(super) async fn pass_on(run: Arc<TimedRun>) {
     // A failed call can leave its key behind, so each round has a name of its own.
@@ -39,7 +41,7 @@ async fn pass_once(run: &TimedRun, name: &str) -> Option<()> {
         run.world.sleep_us(run.client.draw(run.world.plan.election_us())).await;
         let mut locks = LockClient::new(run.channel(first));
         let unlock = locks.unlock(UnlockRequest { key: held.into_inner().key });
-        run.call(("an unlock", first, &[Demand::Write]), unlock).await
+        run.call(("an unlock", first, &UNLOCK), unlock).await
     };
 
     // The waiter can get the lock before the holder has its own response.

@@ -15,9 +15,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The JSON routes that wait for other clients. As in etcd, the end of the input cancels them at
-/// once: a client that is gone must not acquire a lock.
-const WAITING_ROUTES: [&str; 4] = ["/watch", "/lock", "/campaign", "/observe"];
+/// The JSON routes that the end of the input cancels at once, as in etcd. A client that is gone must not
+/// acquire a lock, nor release one that it has since acquired again on another connection.
+const CANCELLED_ROUTES: [&str; 6] =
+    ["/watch", "/lock", "/unlock", "/campaign", "/resign", "/observe"];
 /// The routes that hash a password, and their shorter wait. Otherwise clients that are gone would fill
 /// the queue for hashing, and nobody could log in. etcd does not wait at all.
 const HASHING_ROUTES: [&str; 3] = ["/authenticate", "/user/add", "/user/changepw"];
@@ -28,7 +29,7 @@ const HASHING_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct LatestRequest {
     has_arrived: AtomicBool,
     is_http1: AtomicBool,
-    is_waiting: AtomicBool,
+    is_cancellable: AtomicBool,
     is_hashing: AtomicBool,
 }
 
@@ -47,7 +48,7 @@ impl LatestRequest {
             let path = request.uri().path();
             self.is_http1.store(true, Relaxed);
             let is_in = |routes: &[&str]| routes.iter().any(|route| path.ends_with(route));
-            self.is_waiting.store(is_in(&WAITING_ROUTES), Relaxed);
+            self.is_cancellable.store(is_in(&CANCELLED_ROUTES), Relaxed);
             self.is_hashing.store(is_in(&HASHING_ROUTES), Relaxed);
         }
     }
@@ -100,7 +101,7 @@ impl<S: AsyncRead + Unpin> HalfClose<S> {
         if self.ahead != Ahead::End {
             return Poll::Pending;
         }
-        if !self.request.is_waiting.load(Relaxed) {
+        if !self.request.is_cancellable.load(Relaxed) {
             let is_hashing = self.request.is_hashing.load(Relaxed);
             let wait = if is_hashing { HASHING_WAIT } else { self.response_wait };
             let start = || sleep(&*self.clock, wait);

@@ -4,12 +4,18 @@
 //! key before it answers, and so does one whose client has left. Otherwise that key would later own
 //! the name for as long as its lease lives, and nobody would release it.
 //!
+//! Calls with the same lease share one key, and a member can act long after its client has asked
+//! another. So a call that finds the key takes it over by writing it again, and a deletion applies only
+//! to the call's own write. A call succeeds only while its own write is the key's last, or with a write
+//! that finds the key to be the oldest. No call deletes a key that it has found to be the oldest, so
+//! nothing that an earlier call still does can take the name from its owner.
+//!
 //! The key can remain only if the keyspace accepts no writes, or if the put's outcome is unknown. The
 //! error is then never `server stopped`, after which a client may ask again with the same lease.
 
 use super::access::KeyspaceAccess;
 use super::lock_recipe::{
-    GrantedLease, Recipe, created_at, delete, first_created, get, key_of, prefix_range, put,
+    GrantedLease, Recipe, created_at, deletion_of, first_created, get, key_of, prefix_range, put,
 };
 use crate::api::admission::authentication::{CertificateName, caller_of};
 use crate::api::admission::in_flight_limits::InFlight;
@@ -22,7 +28,7 @@ use quorate_etcd_api::convert::txn_to_proto;
 use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
 use quorate_kv::types::auth::ROOT;
 use quorate_kv::types::command::{RangeRequest, RequestOp, SortOrder, TxnRequest};
-use quorate_kv::types::reply::{KeyValue, Reply, ReplyOp};
+use quorate_kv::types::reply::{EventKind, KeyValue, Reply, ReplyOp};
 use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,8 +58,17 @@ pub(super) struct Entry {
     pub create_revision: i64,
     /// The revision at which this call put the key, or found it.
     pub enqueued_revision: i64,
-    /// False if an earlier call with the same lease has put the key.
-    is_new: bool,
+    /// The revision of this call's write to the key.
+    written_revision: i64,
+}
+
+/// How a wait in the queue has ended.
+enum Turn {
+    /// The key was the oldest at this revision.
+    Owner(i64),
+    /// Another call with the same lease has written the key, and may delete it.
+    TakenOver,
+    Deleted,
 }
 
 /// Waits until the claim's key owns its name. Returns the key, and a revision at which it did.
@@ -137,7 +152,7 @@ impl Contender {
         loop {
             let (entry, is_owner) = self.enqueue(lease).await?;
             if is_owner {
-                let revision = entry.enqueued_revision;
+                let revision = entry.written_revision;
                 return Ok((entry, revision));
             }
 
@@ -149,61 +164,82 @@ impl Contender {
             };
 
             match turn? {
-                Some(revision) => return Ok((entry, revision)),
-                None if entry.is_new => return Err(Status::unknown(self.claim.lost_text)),
-                // This call repeats one that has only now deleted their common key.
-                None => {}
+                Turn::Owner(revision) => return Ok((entry, revision)),
+                Turn::Deleted => return Err(Status::unknown(self.claim.lost_text)),
+                Turn::TakenOver => {}
             }
         }
     }
 
-    /// Returns the transaction that puts the key, unless the lease has one already, and reads the owner.
+    /// Returns the transaction that puts the key and reads the owner, unless the lease has a key already.
     fn enqueuing_txn(&self, lease: LeaseId) -> TxnRequest {
         let key = key_of(&self.prefix, lease);
         let value = self.claim.value.clone().unwrap_or_default();
+        TxnRequest {
+            failure: vec![RequestOp::Range(get(key))],
+            ..self.writing_txn(lease, 0, value)
+        }
+    }
+
+    /// Returns a transaction that writes the key and reads the owner, if the key has `create_revision`.
+    fn writing_txn(&self, lease: LeaseId, create_revision: i64, value: Bytes) -> TxnRequest {
+        let key = key_of(&self.prefix, lease);
         let owner = RangeRequest { keys_only: true, ..first_created(&self.prefix) };
 
         TxnRequest {
-            compare: vec![created_at(key.clone(), 0)],
-            success: vec![put(key.clone(), value, lease), RequestOp::Range(owner.clone())],
-            failure: vec![RequestOp::Range(get(key)), RequestOp::Range(owner)],
+            compare: vec![created_at(key.clone(), create_revision)],
+            success: vec![put(key, value, lease), RequestOp::Range(owner)],
+            failure: vec![],
         }
     }
 
-    /// Puts the key into the queue. Also returns whether it owns the name already.
+    /// Puts the key into the queue, or takes it over. Also returns whether it owns the name already.
     async fn enqueue(&mut self, lease: LeaseId) -> Result<(Entry, bool), Status> {
         let key = key_of(&self.prefix, lease);
-        let committed = self.recipe.commit(self.enqueuing_txn(lease)).await?;
 
-        // Note the new key first, because reading the transaction's ranges can fail.
-        if matches!(&committed.reply, Reply::Txn(reply) if reply.succeeded) {
-            self.withdrawal = Some(withdrawal(&key, committed.revision));
+        loop {
+            // Note a new key first, because reading the transaction's ranges can fail.
+            let committed = self.recipe.commit(self.enqueuing_txn(lease)).await?;
+            if matches!(&committed.reply, Reply::Txn(reply) if reply.succeeded) {
+                self.withdrawal = Some(deletion_of(&key, committed.revision));
+            }
+            let (mut reply, revision) = self.recipe.complete(committed).await?;
+            let mut entry = Entry {
+                key: key.clone(),
+                lease,
+                create_revision: revision,
+                enqueued_revision: revision,
+                written_revision: revision,
+            };
+
+            // A key that exists keeps its position, and a candidate's gets the new value.
+            if let Some(found) = first_key(&reply.replies[0]) {
+                if self.abandoned.initialized() {
+                    return Err(cancelled());
+                }
+                entry.create_revision = found.create_revision;
+                let value = self.claim.value.as_ref().unwrap_or(&found.value).clone();
+                let txn = self.writing_txn(lease, found.create_revision, value);
+
+                let committed = self.recipe.commit(txn).await?;
+                (reply, entry.written_revision) = self.recipe.complete(committed).await?;
+                if !reply.succeeded {
+                    continue;
+                }
+            }
+
+            // A client that asks again for what it owns must not lose it if this call fails.
+            let owner = first_key(&reply.replies[1]);
+            let is_owner = owner.is_none_or(|owner| owner.create_revision == entry.create_revision);
+            if !is_owner {
+                self.withdrawal = Some(deletion_of(&key, entry.written_revision));
+            }
+            return Ok((entry, is_owner));
         }
-        let (reply, revision) = self.recipe.complete(committed).await?;
-        let found = first_key(&reply.replies[0]);
-        let create_revision = found.map_or(revision, |found| found.create_revision);
-        let owner = first_key(&reply.replies[1]);
-        let is_owner = owner.is_none_or(|owner| owner.create_revision == create_revision);
-
-        // A client that asks again for what it owns must not lose it if this call fails.
-        if !is_owner {
-            self.withdrawal = Some(withdrawal(&key, create_revision));
-        }
-
-        // A candidate that campaigns again keeps its position, with the new value.
-        if let (Some(found), Some(value)) = (found, &self.claim.value)
-            && found.value != value
-        {
-            self.recipe.proclaim(key.clone(), create_revision, value.clone(), lease.0).await?;
-        }
-
-        let is_new = reply.succeeded;
-        Ok((Entry { key, lease, create_revision, enqueued_revision: revision, is_new }, is_owner))
     }
 
-    /// Waits until no older key is left, and returns a revision at which `entry` was the oldest. Returns
-    /// `None` as soon as `entry` itself is deleted.
-    async fn wait_for_turn(&self, entry: &Entry) -> Result<Option<i64>, Status> {
+    /// Waits until no older key is left, or until `entry` itself is deleted.
+    async fn wait_for_turn(&self, entry: &Entry) -> Result<Turn, Status> {
         let own = RangeRequest { keys_only: true, ..get(entry.key.clone()) };
         let predecessor = RangeRequest {
             keys_only: true,
@@ -215,10 +251,16 @@ impl Contender {
         loop {
             let requests = [own.clone(), predecessor.clone()];
             let ([own, predecessor], revision) = self.recipe.first_keys(requests).await?;
-            if own.is_none_or(|own| own.create_revision != entry.create_revision) {
-                return Ok(None);
-            }
-            let Some(predecessor) = predecessor else { return Ok(Some(revision)) };
+            let Some(own) = own.filter(|own| own.create_revision == entry.create_revision) else {
+                return self.how_lost(entry).await;
+            };
+
+            // Two calls that took the key back at once would do so without end, so this one does it
+            // only when the name is free.
+            let Some(predecessor) = predecessor else {
+                let is_own_write = own.mod_revision == entry.written_revision;
+                return Ok(if is_own_write { Turn::Owner(revision) } else { Turn::TakenOver });
+            };
 
             // Each deletion wakes only the next contender, however long the queue is. A waiting call
             // counts as one of the keyspace's watchers.
@@ -230,6 +272,19 @@ impl Contender {
                 deleted = own.deleted() => deleted?,
                 deleted = predecessor.deleted() => deleted?,
             }
+        }
+    }
+
+    /// Finds out whether another call had taken over the key of `entry` before it was deleted.
+    async fn how_lost(&self, entry: &Entry) -> Result<Turn, Status> {
+        let key = KeyRange::single(entry.key.clone());
+        let mut history = self.recipe.watch(key, entry.written_revision + 1)?;
+        history.exempt_from_limit();
+
+        let events = history.next().await?.unwrap_or_default();
+        match events.first().map(|event| event.kind) {
+            Some(EventKind::Put) => Ok(Turn::TakenOver),
+            _ => Ok(Turn::Deleted),
         }
     }
 
@@ -247,7 +302,6 @@ impl Contender {
                 Err(ApiError::TooManyRequests) if node.now() < deadline => {
                     node.sleep_until(node.now() + RETRY_PAUSE).await;
                 }
-                // Later attempts could delete the key after a repeated call has acquired the name.
                 outcome => return outcome.is_ok(),
             }
         }
@@ -269,15 +323,6 @@ impl Contender {
         let mut request = Request::new(txn_to_proto(txn));
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         KvClient::new(self.relay.to(node, host)).txn(request).await.is_ok()
-    }
-}
-
-/// Returns a transaction that deletes `key`, unless a later call has put it again.
-fn withdrawal(key: &Bytes, create_revision: i64) -> TxnRequest {
-    TxnRequest {
-        compare: vec![created_at(key.clone(), create_revision)],
-        success: vec![RequestOp::DeleteRange(delete(key.clone()))],
-        failure: vec![],
     }
 }
 

@@ -3,7 +3,7 @@
 use super::access::KeyspaceAccess;
 use super::common::header;
 use super::contender::{self, Claim};
-use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, created_at, delete, prefix_range};
+use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, prefix_range};
 use crate::api::admission::authentication::caller_of;
 use crate::api::responses::step_stream::unfold;
 use crate::member::NodeHandle;
@@ -11,7 +11,6 @@ use quorate_etcd_api::convert::key_value_to_proto;
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_server::Election;
 use quorate_kv::types::KeyRange;
-use quorate_kv::types::command::{RequestOp, TxnRequest};
 use quorate_kv::types::reply::{EventKind, KeyValue};
 use std::collections::VecDeque;
 use tonic::codegen::{BoxStream, async_trait};
@@ -95,13 +94,8 @@ impl Election for ElectionService<KeyspaceAccess> {
         let recipe = self.recipe(&request);
         let leader = request.into_inner().leader.ok_or_else(leader_missing)?;
 
-        // If the caller is no longer the leader, the compare fails and nothing is deleted.
-        let txn = TxnRequest {
-            compare: vec![created_at(leader.key.clone(), leader.rev)],
-            success: vec![RequestOp::DeleteRange(delete(leader.key))],
-            failure: vec![],
-        };
-        let revision = recipe.commit(txn).await?.revision;
+        // If the caller is no longer the leader, nothing is deleted.
+        let revision = recipe.release(leader.key, Some(leader.rev)).await?;
         Ok(Response::new(pb::ResignResponse { header: recipe.header(revision) }))
     }
 }

@@ -3,12 +3,11 @@
 use super::access::KeyspaceAccess;
 use super::common::header;
 use super::contender::{self, Claim};
-use super::lock_recipe::{Recipe, unknown};
+use super::lock_recipe::Recipe;
 use crate::api::admission::authentication::caller_of;
 use crate::member::NodeHandle;
 use quorate_etcd_api::proto::v3lockpb as pb;
 use quorate_etcd_api::proto::v3lockpb::lock_server::Lock;
-use quorate_kv::types::ApiError;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
@@ -35,11 +34,7 @@ impl Lock for LockService<KeyspaceAccess> {
         request: Request<pb::UnlockRequest>,
     ) -> Result<Response<pb::UnlockResponse>, Status> {
         let recipe = Recipe { node: self.node.clone(), caller: caller_of(&request) };
-        let key = request.into_inner().key;
-        if key.is_empty() {
-            return Err(unknown(ApiError::EmptyKey));
-        }
-        let revision = recipe.delete(key).await?;
+        let revision = recipe.release(request.into_inner().key, None).await?;
         Ok(Response::new(pb::UnlockResponse { header: recipe.header(revision) }))
     }
 }

@@ -112,8 +112,8 @@ impl Recipe {
 
     /// Commits a transaction. `complete` reads its ranges.
     pub async fn commit(&self, txn: TxnRequest) -> Result<Committed, Status> {
-        // Validate the transaction, because Proclaim and Resign use a key that the client supplies,
-        // which may be invalid or empty.
+        // Validate the transaction, because Proclaim uses a key that the client supplies, which may
+        // be empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
         self.propose(Command::Txn(txn)).await
     }
@@ -153,8 +153,29 @@ impl Recipe {
         Ok(revision)
     }
 
-    pub async fn delete(&self, key: Bytes) -> Result<i64, Status> {
-        Ok(self.propose(Command::DeleteRange(delete(key))).await?.revision)
+    /// Deletes an owner's key, if it has `create_revision` or none is given. Returns the revision.
+    ///
+    /// A client whose call fails may acquire the name again with the same key, while the call's member is
+    /// frozen or its proposal is delayed. So the deletion applies only to the write that this call has
+    /// read. The read also lets a resumed member notice that the client has left, which drops the call.
+    pub async fn release(&self, key: Bytes, create_revision: Option<i64>) -> Result<i64, Status> {
+        if key.is_empty() {
+            return Err(unknown(ApiError::EmptyKey));
+        }
+
+        loop {
+            let read = RangeRequest { keys_only: true, ..get(key.clone()) };
+            let ([found], _) = self.first_keys([read]).await?;
+            let owned =
+                found.filter(|it| create_revision.is_none_or(|at| at == it.create_revision));
+
+            // Without a key, the transaction changes nothing, but still checks the right to write.
+            let txn = deletion_of(&key, owned.as_ref().map_or(0, |it| it.mod_revision));
+            let (reply, revision) = self.complete(self.commit(txn).await?).await?;
+            if reply.succeeded || owned.is_none() {
+                return Ok(revision);
+            }
+        }
     }
 
     async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
@@ -308,8 +329,16 @@ impl RangeWatch {
     }
 }
 
-pub fn delete(key: Bytes) -> DeleteRangeRequest {
-    DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false }
+/// Returns a transaction that deletes `key`, if its last write has `mod_revision`.
+pub fn deletion_of(key: &Bytes, mod_revision: i64) -> TxnRequest {
+    let range = KeyRange::single(key.clone());
+    let (result, target) = (CompareResult::Equal, CompareTarget::Mod(mod_revision));
+
+    TxnRequest {
+        compare: vec![Compare { range: range.clone(), result, target }],
+        success: vec![RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })],
+        failure: vec![],
+    }
 }
 
 /// Returns the range of all keys with the prefix `name/`.

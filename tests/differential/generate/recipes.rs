@@ -1,5 +1,4 @@
-//! Generates lock and election operations that never block: each lock or election is either free or
-//! already held by the caller.
+//! Generates lock and election operations that never block: each name has only one contender.
 
 use super::Gen;
 use crate::call::Call;
@@ -12,8 +11,7 @@ use quorate::api::proto::v3electionpb as election;
 use quorate::api::proto::v3lockpb;
 
 /// Pairs of (lock or election name, lease ID to acquire it with). Each name always has the same
-/// lease, so no call blocks: acquiring a name again with the lease that holds it returns at once.
-/// Lease 77 usually does not exist.
+/// lease, so no call blocks. Lease 77 usually does not exist.
 const LOCKS_AND_LEASES: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
 
 pub fn op() -> Gen<Op> {
