@@ -63,7 +63,7 @@ pub struct Connection {
     #[arg(long, global = true, env = "ETCDCTL_DISCOVERY_SRV_NAME")]
     #[arg(value_name = "NAME")]
     pub discovery_srv_name: Option<String>,
-    /// Also accept non-TLS endpoints found in DNS SRV records
+    /// Also accept non-TLS endpoints found in DNS SRV records, unless a flag asks for TLS
     #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
     #[arg(require_equals = true, default_missing_value = "true")]
     #[arg(env = "ETCDCTL_INSECURE_DISCOVERY", hide = true)]
@@ -197,8 +197,18 @@ impl Connection {
         let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
         let service = self.discovery_srv_name.as_deref().unwrap_or("");
         let mut found = dns_srv::servers("etcd-client", domain, service).await?;
-        found.retain(|url| self.insecure_discovery || url.scheme().is_secure());
+        found.retain(|url| self.discovers_plaintext() || url.scheme().is_secure());
         Ok(found.iter().map(ToString::to_string).collect())
+    }
+
+    /// Returns whether DNS may supply endpoints without TLS. A forged record must not make a client that
+    /// expects TLS send its password and data in the clear.
+    fn discovers_plaintext(&self) -> bool {
+        self.insecure_discovery && !self.asks_for_tls()
+    }
+
+    fn asks_for_tls(&self) -> bool {
+        self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport
     }
 
     /// Prompts for the password if `--user` is set but neither a password nor a JWT was given.
@@ -382,8 +392,7 @@ impl Connection {
         pems: Pems<'_>,
     ) -> Result<(Endpoint, Connect), Failure> {
         let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
-        let asks_for_tls =
-            self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport;
+        let asks_for_tls = self.asks_for_tls();
         let is_tls = match scheme {
             Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
             stated => stated == Scheme::Tls,
@@ -577,5 +586,17 @@ impl Service<Uri> for Connect {
             }
             Ok(TokioIo::new(Stream::Plain(Peekable::new(dial().await?))))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_cannot_turn_off_tls() {
+        let with_ca = Connection { cacert: Some("ca.crt".into()), ..Connection::default() };
+        assert!(!with_ca.discovers_plaintext());
+        assert!(Connection::default().discovers_plaintext());
     }
 }
