@@ -5,7 +5,7 @@
 # QUORATE      the new binary (default: built from this checkout)
 # QUORATE_OLD  the old binary (default: built from git history; see tests/compat/record/build.sh)
 set -euo pipefail
-previous_release=21e25368
+previous_release=1b4d005d
 repository=$(cd "$(dirname "$0")/../.." && pwd)
 
 old=${QUORATE_OLD:-$("$repository/tests/compat/record/build.sh" "$previous_release")}

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from servers import Json, Member, RequestError, b64, prefix, unb64, wait_for
 
-OLD_VERSION, NEW_VERSION = 4, 5
+OLD_VERSION, NEW_VERSION = 5, 6
 # A short log, so that a member that misses a few hundred writes needs a Raft snapshot.
 FLAGS = ["--snapshot-count=50", "--snapshot-catchup-entries=10"]
 WRITES_TO_TRIM = 300

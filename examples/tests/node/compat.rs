@@ -9,7 +9,7 @@ use quorate_dst::Machine;
 use quorate_engine::{InMemory, InStore, Node, SessionId};
 use std::process::Command;
 
-const RELEASES: [&str; 2] = ["0ecce281", "21e25368"];
+const RELEASES: [&str; 3] = ["0ecce281", "21e25368", "1b4d005d"];
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compat/data");
 
 /// Starts one member on the recorded data directory, and one on the restored backup.

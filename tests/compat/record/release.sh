@@ -2,7 +2,7 @@
 # Records the interfaces of a release with that release's own code: interfaces/COMMIT.txt, and its
 # wire/vN.txt. From cluster version 3 on, it also records data/COMMIT-engine.tar.gz.
 #
-#   release.sh 8451ed1|9d62c21|07511a45|0ecce281|21e25368
+#   release.sh 8451ed1|9d62c21|07511a45|0ecce281|21e25368|1b4d005d
 set -euo pipefail
 commit=${1:?usage: release.sh COMMIT}
 record=$(cd "$(dirname "$0")" && pwd)

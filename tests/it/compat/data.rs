@@ -91,6 +91,11 @@ fn store_format_7_opens_whole() {
     opens_whole("21e25368", 7);
 }
 
+#[test]
+fn store_format_8_opens_whole() {
+    opens_whole("1b4d005d", 8);
+}
+
 fn restores_whole(commit: &str, source: &str) {
     let fixture = Fixture::unpack(commit);
     let mut member = fixture.member("restored", &[]);
@@ -121,6 +126,7 @@ fn continuous_backup_format_2_restores_whole() {
     restores_whole("07511a45", "backup");
     restores_whole("0ecce281", "backup");
     restores_whole("21e25368", "backup");
+    restores_whole("1b4d005d", "backup");
 }
 
 #[test]
@@ -129,4 +135,5 @@ fn a_released_snapshot_restores_whole() {
     restores_whole("07511a45", "snapshot.db");
     restores_whole("0ecce281", "snapshot.db");
     restores_whole("21e25368", "snapshot.db");
+    restores_whole("1b4d005d", "snapshot.db");
 }

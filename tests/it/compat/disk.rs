@@ -70,6 +70,7 @@ fn a_released_log_gives_the_released_rows_and_state_hashes() {
     replays_as_released("07511a45", 2);
     replays_as_released("0ecce281", 3);
     replays_as_released("21e25368", 4);
+    replays_as_released("1b4d005d", 5);
 }
 
 fn replays_as_released(commit: &str, version: u32) {
@@ -148,6 +149,11 @@ fn nothing_newer_than_version_4_is_written_until_the_upgrade_is_finalized() {
     writes_nothing_newer("21e25368", 4);
 }
 
+#[test]
+fn nothing_newer_than_version_5_is_written_until_the_upgrade_is_finalized() {
+    writes_nothing_newer("1b4d005d", 5);
+}
+
 fn writes_nothing_newer(commit: &str, version: u32) {
     let fixture = Fixture::unpack(commit);
     let mut first = fixture.member("stopped", &[HOLD]);
@@ -174,7 +180,9 @@ fn writes_nothing_newer(commit: &str, version: u32) {
     Gateway::new(&second).until_ok("cluster/member/list", &json!({"linearizable": true}));
     ctl(&first, &["upgrade", "finalize"]);
     first.terminate();
-    let _ = std::fs::remove_file(first.data_dir.join("member/history"));
+    for newer in ["member/history", "member/wal/history"] {
+        let _ = std::fs::remove_file(first.data_dir.join(newer));
+    }
     let refusal = strict_reader::read(&first.data_dir, version)
         .err()
         .expect("a finalized directory is newer");

@@ -10,17 +10,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// Returns the lines of tests/compat/interfaces/ that start with one of `kinds`. They describe the
-/// first release (commit 8451ed1) and all later ones. The lines in superseded.txt, which the
-/// second release replaced, are omitted.
+/// Returns the lines of tests/compat/interfaces/ that start with one of `kinds`, except those in
+/// superseded.txt.
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
-    let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
-    let later = ["9d62c21", "07511a45", "0ecce281", "21e25368"];
-    let all =
-        first.chain(later.iter().flat_map(|commit| lines(&format!("interfaces/{commit}.txt"))));
+    let commits = ["8451ed1", "9d62c21", "07511a45", "0ecce281", "21e25368", "1b4d005d"];
+    let all = commits.iter().flat_map(|commit| lines(&format!("interfaces/{commit}.txt")));
+    let kept = all.filter(|line| !superseded.contains(line));
     let found: BTreeSet<_> =
-        all.filter(|line| kinds.iter().any(|it| line.starts_with(it))).collect();
+        kept.filter(|line| kinds.iter().any(|it| line.starts_with(it))).collect();
     assert!(!found.is_empty(), "nothing is recorded for {kinds:?}");
     found
 }

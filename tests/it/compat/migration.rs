@@ -18,6 +18,7 @@ fn ctl(member: &Member, keyspace: &str, args: &[&str]) -> String {
 fn released_migrations_continue_in_their_phases() {
     continue_in_their_phases("0ecce281", 3);
     continue_in_their_phases("21e25368", 4);
+    continue_in_their_phases("1b4d005d", 5);
 }
 
 fn continue_in_their_phases(commit: &str, version: u32) {

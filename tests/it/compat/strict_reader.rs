@@ -1,6 +1,6 @@
 //! A strict reader of data directories at the released cluster versions: version 1 as commit
-//! 9d62c21 reads and writes it, version 2 as 07511a45 does, version 3 as 0ecce281 does, and version 4
-//! as 21e25368 does.
+//! 9d62c21 reads and writes it, version 2 as 07511a45 does, version 3 as 0ecce281 does, version 4
+//! as 21e25368 does, and version 5 as 1b4d005d does.
 //!
 //! The reader shares no code with the store and the WAL, so that it does not change when they do.
 //! Never add a tag or field to a released version, because the reader must accept only what that
@@ -94,7 +94,8 @@ pub fn read(data_dir: &Path, version: u32) -> Result<Directory, String> {
             "probation" => Ok(()),
             // A stale copy of a page matches no checksum in the store, so it is never used.
             "snap/db.copies" => Ok(()),
-            "history" if version >= 4 => history(&content()).ok_or("a partial record".to_string()),
+            "history" if version >= 4 => history(&content()),
+            "wal/history" if version >= 5 => history(&content()),
             _ => Err("a file that the release neither reads nor keeps up to date".to_string()),
         };
         result.map_err(|what| format!("{name}: {what}"))?;
@@ -111,8 +112,8 @@ pub fn command_batch(entry: &[u8]) -> Option<Vec<Bytes>> {
 }
 
 /// Checks that the file consists of records of five numbers.
-fn history(file: &[u8]) -> Option<()> {
-    require(file.len().is_multiple_of(5 * 8))
+fn history(file: &[u8]) -> Result<(), String> {
+    require(file.len().is_multiple_of(5 * 8)).ok_or("a partial record".to_string())
 }
 
 /// Returns the part of the store file that `reference` points to. `reference` encodes a first page
