@@ -186,7 +186,7 @@ const PROTOBUF_MODULES: [&str; 5] =
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     // Its test needs collections whose order is random.
-    ("crates/engine/src/managed/digest.rs", &["HashMap", "HashSet"]),
+    ("crates/engine/src/codec/digest.rs", &["HashMap", "HashSet"]),
     // This file starts the Tokio runtime and the thread for a node that an application embeds.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
     ("crates/storage/src/io/os_disk/mod.rs", &["std::fs"]),

@@ -60,6 +60,7 @@ pub fn shown(command: &Command) -> impl Debug {
         Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
         Operation::CloseSession { id } => Operation::CloseSession { id },
         Operation::Advance => Operation::Advance,
+        Operation::Hash(step) => Operation::Hash(step),
     };
     Command { stamp: command.stamp, operation }
 }

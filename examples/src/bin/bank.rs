@@ -62,7 +62,7 @@ async fn main() -> Result<(), String> {
     };
     let node = Node::start(Config::new("bank", dir, url, all)).await.map_err(|e| e.to_string())?;
     tokio::select! {
-        exit = node.exited() => exit.map_err(|error| error.to_string()),
+        exit = node.stopped() => exit.map_err(|error| error.to_string()),
         end = serve(node.clone(), address) => end.map_err(|error| format!("{address}: {error}")),
     }
 }

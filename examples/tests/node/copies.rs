@@ -3,6 +3,7 @@
 use crate::own_stores::{ALL, WAIT, start};
 use crate::service::Service;
 use crate::tally;
+use std::fs;
 
 impl Service {
     /// Creates a placed group, and waits until all three members serve it. A member that has not
@@ -28,10 +29,10 @@ impl Service {
 }
 
 #[test]
-fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
-    let mut it = start(&["whole"]);
+fn an_incomplete_snapshot_becomes_no_replica() {
+    let mut it = start(&[]);
     it.place_everywhere("a");
-    let sums = ["add a 5", "add whole 3"].map(|line| it.number(0, line));
+    let sum = it.number(0, "add a 5");
     it.set(&ALL, "incomplete-a");
 
     let new = it.add_member();
@@ -39,24 +40,73 @@ fn an_incomplete_snapshot_becomes_no_replica_and_no_restored_group() {
     let pin = format!("pin a {}", it.ask(new, "id"));
     assert_eq!(it.ask(0, &pin), "ok");
     it.await_log(&[new], "loses a part of it");
-    assert_eq!(ALL.map(|member| it.number(member, "get a")), [sums[0]; 3]);
-
-    let (files, dir) = ([it.dir.0.join("backup")], it.dir.0.join("restored"));
-    assert_eq!(it.ask(0, &format!("backup {}", files[0].display())), "ok");
-    let refused = tally::restore(&dir, &files, &["a", "whole"]).unwrap_err().to_string();
-    assert!(refused.contains("the copy of group \"a\" is unusable"), "{refused}");
-    let restored = tally::restore(&dir, &files, &["whole"]).unwrap();
-    assert_eq!(restored, (vec!["a".to_owned()], vec![sums[1]]));
-
-    let refused = it.ask(0, &format!("import copy {} a", files[0].display()));
-    assert!(refused.contains("loses a part of it"), "{refused}");
-    assert!(it.ask(0, "get copy").starts_with("error"));
-    let refused = it.ask(0, &format!("import copy {} b", files[0].display()));
-    assert!(refused.contains(r#"include ["whole", "a"]"#), "{refused}");
+    assert_eq!(ALL.map(|member| it.number(member, "get a")), [sum; 3]);
 
     it.clear(&ALL, "incomplete-a");
     WAIT.until("the move ends", || it.ask(new, "hosts a") == it.ask(new, "id"));
-    assert_eq!(it.number(new, "get a"), sums[0]);
+    assert_eq!(it.number(new, "get a"), sum);
+}
+
+#[test]
+fn an_incomplete_snapshot_replaces_no_backup() {
+    let it = start(&["a", "one"]);
+    ["add a 5", "add one 1"].iter().for_each(|line| _ = it.number(0, line));
+    let dir = it.dir.0.join("backups");
+    let file = dir.join("backup");
+    fs::create_dir(&dir).unwrap();
+    assert_eq!(it.ask(0, &format!("backup {}", file.display())), "ok");
+    let saved = fs::read(&file).unwrap();
+
+    // The copy of the second group has the hash 0.
+    for group in ["a", "one"] {
+        it.set(&[0], &format!("incomplete-{group}"));
+        for request in ["backup", "backup-hosted", &format!("export {group}")] {
+            let refused = it.ask(0, &format!("{request} {}", file.display()));
+            assert!(refused.contains(&format!("cannot back up group {group:?}")), "{refused}");
+            assert!(refused.contains("loses a part of it"), "{refused}");
+        }
+        it.clear(&[0], &format!("incomplete-{group}"));
+    }
+
+    assert_eq!(fs::read(&file).unwrap(), saved);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "the trial restores leave nothing");
+}
+
+#[test]
+fn a_lossy_restore_creates_no_group_and_replaces_none() {
+    let mut it = start(&["a"]);
+    it.number(0, "add a 5");
+    let (files, restored) = ([it.dir.0.join("backup")], it.dir.0.join("restored"));
+    let file = files[0].display();
+    assert_eq!(it.ask(0, &format!("backup {file}")), "ok");
+    assert_eq!(it.number(0, "add a 1"), 6);
+
+    it.set(&[0], "push-loses");
+    for request in ["import copy", "replace a"] {
+        let refused = it.ask(0, &format!("{request} {file} a"));
+        assert!(refused.contains("loses a part of it"), "{refused}");
+    }
+    it.clear(&[0], "push-loses");
+    assert_eq!(it.ask(0, "groups"), "a");
+
+    fs::write(restored.with_extension("push-loses"), "").unwrap();
+    let refused = tally::restore(&restored, &files, &["a"]).unwrap_err().to_string();
+    assert!(refused.contains("the copy of group \"a\" is unusable"), "{refused}");
+
+    // An interrupted replacement leaves the group too, and the next one takes its place.
+    it.set(&[0], "finish");
+    it.begin(0, &format!("replace a {file} a")).unwrap();
+    it.await_log(&[0], "at finish");
+    it.kill(0);
+    it.clear(&[0], "finish");
+    it.spawn(0);
+    assert_eq!(ALL.map(|member| it.number(member, "get a")), [6; 3]);
+    assert_eq!(it.ask(1, "groups"), "a");
+
+    assert_eq!(it.ask(1, &format!("replace a {file} a")), "ok");
+    it.restart(&ALL);
+    assert_eq!(ALL.map(|member| it.ask(member, "groups")), ["a"; 3]);
+    assert_eq!(ALL.map(|member| it.number(member, "get a")), [5; 3]);
 }
 
 #[test]

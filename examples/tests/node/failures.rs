@@ -283,15 +283,92 @@ fn a_group_without_a_quorum_is_recovered_from_its_survivor() {
     assert_eq!(restored.unwrap(), (vec!["a".to_owned()], vec![1]));
 
     assert_eq!(it.ask(0, &format!("export a {}", file.display())), "ok");
-    let import = format!("import a {} a", file.display());
-    assert!(it.ask(1, &import).contains("exists"));
-    assert_eq!(it.ask(1, "delete a"), "ok");
-    assert_eq!(it.ask(1, &import), "ok");
+    assert!(it.ask(1, &format!("import a {} a", file.display())).contains("exists"));
+    let replace = format!("replace a {} a", file.display());
+    it.set(&[1], "push-loses");
+    assert!(it.ask(1, &replace).contains("loses a part of it"));
+    assert_eq!(it.number(0, "stale-of a"), 7);
+
+    it.clear(&[1], "push-loses");
+    assert_eq!(it.ask(1, &replace), "ok");
     assert_eq!(it.ask(1, "hosts a").split(' ').count(), 3, "it must survive the importer's loss");
     WAIT.until("all have it", || ALL.map(|member| it.ask(member, "get a")) == ["7"; 3]);
 
     it.restart(&ALL);
     assert_eq!([it.number(2, "add a 1"), it.number(2, "add steady 1")], [8, 2]);
+}
+
+#[test]
+fn a_new_cluster_is_forced_without_its_failed_groups_and_they_return_whole() {
+    let mut it = start(&["unopened", "poisoned", "unsynced", "steady"]);
+    for group in ["unopened", "poisoned", "unsynced", "steady"] {
+        it.number(0, &format!("add {group} 5"));
+    }
+    let position = it.number(0, "last poisoned");
+
+    // The survivor's log has an acknowledged command that it cannot apply.
+    it.set(&[0], "apply-fails-poisoned");
+    assert_eq!(it.number(1, "add poisoned 2"), 7);
+    it.await_failure(0, "poisoned", "apply-fails-poisoned");
+    ALL.into_iter().for_each(|member| it.kill(member));
+
+    let faults = ["open-fails-unopened", "apply-fails-poisoned", "sync-fails-unsynced"];
+    faults.iter().chain(&["forced"]).for_each(|name| it.set(&[0], name));
+    it.spawn(0);
+    it.await_log(&[0], r#"forced without ["unopened", "poisoned", "unsynced"]"#);
+    it.clear(&[0], "forced");
+    assert_eq!(it.number(0, "add steady 1"), 6);
+
+    let new = it.add_member();
+    WAIT.until("the new member votes", || it.ask(0, "voters").starts_with('2'));
+    it.restart(&[0]);
+    for (group, fault) in ["unopened", "poisoned", "unsynced"].into_iter().zip(faults) {
+        let refused = it.ask(0, &format!("add {group} 1"));
+        assert!(refused.contains("forced without it") && refused.contains(fault), "{refused}");
+        it.clear(&[0], fault);
+    }
+
+    it.restart(&[0]);
+    let sums = ["unopened", "poisoned", "unsynced", "steady"]
+        .map(|group| it.number(new, &format!("add {group} 1")));
+    assert_eq!(sums, [6, 8, 6, 7]);
+    assert!(it.number(0, "last poisoned") > position + (1 << 40), "its log skips indexes too");
+}
+
+#[tokio::test]
+async fn a_group_with_a_damaged_log_is_left_out_and_then_replaced_from_a_backup() {
+    let (dir, urls) = (TempDir::new("left-out"), [(); 2].map(|()| free_url()));
+    let (configs, file) = (dir.configs(&urls), dir.0.join("backup"));
+    let nodes = start_all(&configs).await;
+    settle(async || nodes[0].create_group("orders").await).await.unwrap();
+    let orders = group(&nodes[0], "orders").await;
+    put(&orders, "key", "value").await;
+    orders.export(&file).await.unwrap();
+
+    // The replicas fail, so no checkpoint has this entry.
+    orders.propose(put_command(PANIC, "")).await.unwrap_err();
+    put(nodes[0].default_group(), "key", "later").await;
+    stop_all(nodes).await;
+    for segment in fs::read_dir(configs[0].data_dir.join("member/wal")).unwrap() {
+        let path = segment.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(PANIC.len()).position(|it| it == PANIC.as_bytes()) {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
+
+    assert_eq!(Node::<Shard>::force_new_cluster(&configs[0]).unwrap(), ["orders"]);
+    let node = start_all(&configs[..1]).await.remove(0);
+    assert_eq!(get(node.default_group(), "key").await.unwrap(), "later");
+    let refused = group(&node, "orders").await.read().await.unwrap_err();
+    assert!(refused.to_string().contains("is damaged") && !refused.is_transient(), "{refused}");
+
+    node.replace_group("orders", &file, "orders").await.unwrap();
+    stop_all([node]).await;
+    let node = start_all(&configs[..1]).await.remove(0);
+    assert_eq!(get(&group(&node, "orders").await, "key").await.unwrap(), "value");
+    stop_all([node]).await;
 }
 
 #[tokio::test]
@@ -338,7 +415,7 @@ async fn the_snippets_of_the_guide_run() {
     tokio::time::timeout(PATIENCE, repairs).await.expect("the calls return");
 
     for node in &nodes {
-        // Otherwise a member that lags could return a handle to the deleted group.
+        // Otherwise a member that lags could return a handle to the old group.
         settle(async || node.groups().await).await.unwrap();
         assert_eq!(get(&group(node, "orders").await, "key").await.unwrap(), "value");
     }
@@ -356,7 +433,6 @@ async fn discard(node: &Node<Shard>) -> Result<(), RequestError> {
 
 async fn replace(node: &Node<Shard>, file: &Path) -> Result<(), Box<dyn Error>> {
     node.group("orders").await?.export(file).await?;
-    node.delete_group("orders").await?;
-    node.import_group("orders", file, "orders").await?;
+    node.replace_group("orders", file, "orders").await?;
     Ok(())
 }

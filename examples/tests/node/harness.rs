@@ -57,7 +57,11 @@ pub fn put_command(key: &str, value: &str) -> Command {
 }
 
 pub async fn put(group: &Group<Shard>, key: &str, value: &str) {
-    settle(async || group.propose(put_command(key, value)).await).await.unwrap();
+    // A put is idempotent, so it may also be repeated when its outcome is unknown.
+    let is_final = |error: &RequestError| !error.is_transient() && !error.is_outcome_unknown();
+    let put = async || Some(group.propose(put_command(key, value)).await);
+    let ended = async || put().await.filter(|result| result.as_ref().err().is_none_or(is_final));
+    WAIT.until_async("a put gets a final answer", ended).await.unwrap();
 }
 
 pub async fn get(group: &Group<Shard>, key: &str) -> Option<String> {

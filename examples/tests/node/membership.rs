@@ -138,6 +138,8 @@ async fn leadership_moves_on_request_and_only_stale_reads_survive_the_quorum() {
     let view = nodes[0].stale_read().await.unwrap();
     assert_eq!(sharded_kv::get(&view, "key").unwrap().unwrap(), "value");
     let (write, read) = tokio::join!(nodes[0].propose(put_command("key", "new")), nodes[0].read());
-    assert!(write.unwrap_err().is_transient() && read.unwrap_err().is_transient());
+    let write = write.unwrap_err();
+    assert!(write.is_outcome_unknown() && !write.is_transient(), "{write:?}");
+    assert!(read.unwrap_err().is_transient());
     stop_all(nodes).await;
 }

@@ -58,6 +58,10 @@ impl StoreMachine for Counter {
         self.count
     }
 
+    fn state_hash(&self) -> u64 {
+        self.count + 1
+    }
+
     fn snapshot(&mut self) -> Result<Records, StoreError> {
         Ok(Box::new([Ok(encode(&self.count))].into_iter()))
     }

@@ -99,6 +99,7 @@ fn a_correct_store_passes() {
     let summary = ledger().seeds(0..10).run();
     assert!(summary.snapshots > 0 && summary.reads > 0);
     assert_reached(&summary, &["managed/store-deleted", "managed/retry-recognized"]);
+    assert_reached(&summary, &["restore/left-out-group-returns"]);
 }
 
 #[test]

@@ -168,6 +168,7 @@ impl<const VERSION: u32> Restorer for Tally<VERSION> {
             std::thread::sleep(Duration::from_millis(200));
         } else if record != vec![7; LARGE_BYTES] {
             self.state = decode(record)?;
+            self.state.sum = self.state.sum.saturating_sub(self.switches.has("push-loses").into());
         }
         Ok(())
     }
@@ -202,6 +203,8 @@ async fn answer<const V: u32>(
         "discard" => done(group().await?.discard_replica().await?),
         "export" => done(group().await?.export(words[2]).await?),
         "import" => done(node.import_group(words[1], words[2], words[3]).await?),
+        "replace" => done(node.replace_group(words[1], words[2], words[3]).await?),
+        "groups" => node.groups().await?.join(" "),
         "backup-hosted" => node.backup_hosted(words[1]).await?.join(" "),
         "remove" => done(node.remove_member(NodeId(u64::from_str_radix(words[1], 16)?)).await?),
         "learner" => node.add_learner(words[1]).await?.to_string(),
@@ -294,6 +297,9 @@ async fn median_write<const V: u32>(
 
 async fn serve<const V: u32>(config: Config, address: &str) -> Result<(), StoreError> {
     let switches = Switches(config.data_dir.clone());
+    if switches.has("forced") {
+        eprintln!("forced without {:?}", Node::<InStore<Tally<V>>>::force_new_cluster(&config)?);
+    }
     let node = Node::<InStore<Tally<V>>>::start(config).await?;
     let exit = async || match switches.has("awaits-exited") {
         true => node.exited().await,

@@ -204,6 +204,10 @@ impl StoreMachine for Misused {
     fn view(&self) -> sqlite::Reader {
         self.database.view()
     }
+    /// The hash would lack the postponed commands.
+    fn state_hash(&self) -> u64 {
+        0
+    }
     fn snapshot(&mut self) -> Result<Records, StoreError> {
         self.database.snapshot()
     }

@@ -23,7 +23,7 @@ pub enum Order {
     Read(&'static str),
     Discard(&'static str),
     SetReplicas(u64),
-    /// Exports `EVERYWHERE`, and imports it under a new name.
+    /// Exports `EVERYWHERE`, imports it under a new name, and replaces that copy from the same file.
     Copy,
     /// Reads the latest copy, whether or not its import has ended.
     ReadCopy,
@@ -179,9 +179,25 @@ impl Caller {
         if let Ok(numbers) = copied {
             check_complete(&name, &numbers, &acknowledged)?;
             lock(&self.known).imports += 1;
+            self.replace(&name, &acknowledged).await?;
             _ = self.node.delete_group(&name).await;
         }
         Ok(())
+    }
+
+    /// However a replacement ends, the name must still have a group with all numbers.
+    async fn replace(&self, name: &str, acknowledged: &BTreeMap<u64, u64>) -> Checked {
+        let replaced = self.node.replace_group(name, format!("/data/{name}"), EVERYWHERE).await;
+        self.note(Order::Copy, &replaced);
+
+        let Ok(names) = self.node.groups().await else { return Ok(()) };
+        ensure!(
+            names.iter().filter(|other| *other == name).count() == 1,
+            "copy-dropped",
+            "the groups are {names:?} after {name} was replaced with the result {replaced:?}"
+        );
+        let Ok(numbers) = self.numbers(name).await else { return Ok(()) };
+        check_complete(name, &numbers, acknowledged)
     }
 
     /// Even a stale read of a copy has all of it, or fails.

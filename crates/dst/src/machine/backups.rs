@@ -20,6 +20,9 @@ use std::sync::Arc;
 const BACKUP: &str = "/backup";
 const NAME: &str = "simulation";
 
+/// The index of each group's state in a backup, and the result of its check.
+type Saved = (Vec<(GroupId, LogIndex)>, Result<(), BackupError>);
+
 fn violation(what: &str, error: impl std::fmt::Display) -> Violation {
     Violation { rule: "backup-restore", detail: format!("{what}: {error}") }
 }
@@ -55,8 +58,12 @@ impl World<User<'_>> {
             return Ok(());
         }
         let disk = MemDisk::new(rng.next_u64());
-        let Some(indexes) = self.save_backup(m, &disk)? else { return Ok(()) };
+        let Some((indexes, checked)) = self.save_backup(m, &disk, None)? else { return Ok(()) };
+        checked.map_err(|error| violation("a backup fails", error))?;
         self.report.count("backups", 1);
+
+        let crash_after = 1 + self.plan.stream("interrupted-backup").below(40);
+        self.check_interrupted_backup(m, &disk.fork(), crash_after)?;
 
         let damaged = disk.fork();
         let bits = 8 * damaged.contents(BACKUP).map_or(1, |bytes| bytes.len() as u64);
@@ -94,13 +101,23 @@ impl World<User<'_>> {
         Ok(())
     }
 
-    /// Returns the index of each group's state in the backup, or `None` if the member has failed.
+    /// Cuts the power while a second backup is checked, which must leave a whole file.
+    fn check_interrupted_backup(&mut self, m: usize, disk: &MemDisk, crash_after: u64) -> Checked {
+        self.save_backup(m, disk, Some(crash_after))?;
+        disk.crash();
+
+        let opened = Backups::open(disk, &[BACKUP], NAME);
+        opened.map(drop).map_err(|error| violation("an interrupted backup spoils the last", error))
+    }
+
+    /// Returns `None` if the member has failed.
     fn save_backup(
         &mut self,
         m: usize,
         disk: &MemDisk,
-    ) -> Result<Option<Vec<(GroupId, LogIndex)>>, Violation> {
-        let machine_type = self.app.spec.machine_type;
+        crash_after: Option<u64>,
+    ) -> Result<Option<Saved>, Violation> {
+        let (machine_type, settings) = (self.app.spec.machine_type, self.app.spec.settings(None));
         let (cluster, live) = (self.cluster, self.live(m));
         let (root, groups) = (live.root(), live.group_ids());
         let applier = &mut live.member.state.applier;
@@ -113,9 +130,17 @@ impl World<User<'_>> {
                 writer.add(pinned, machine_type)?;
                 indexes.extend(applier.meta(group).map(|meta| (group, meta.applied)));
             }
-            writer.finish().map(|()| Some(indexes))
+            Ok(Some((writer, indexes)))
         };
         let saved: Result<_, StorageError> = save();
-        saved.or_else(|error| self.storage_error(m, "a backup", &error).map(|()| None))
+        let saved = saved.or_else(|error| self.storage_error(m, "a backup", &error).map(|()| None));
+        let Some((writer, indexes)) = saved? else { return Ok(None) };
+
+        if let Some(operations) = crash_after {
+            disk.set_crash_after(operations);
+        }
+        let finished = writer.finish(NodeId(2), &settings);
+        disk.clear_crash_after();
+        Ok(Some((indexes, finished)))
     }
 }

@@ -1,33 +1,36 @@
 //! Starts copies of a member whose store of the application's own is not the one that its log belongs to.
+//! The default group's must be refused. A named group's must not keep the others from a forced cluster.
 
 use super::User;
 use crate::ensure;
-use crate::kit::invariants::Checked;
+use crate::kit::invariants::{Checked, Violation};
 use crate::world::World;
-use quorate_engine::boot::{boot, engine::Engine};
+use quorate_engine::boot::force_new_cluster::{Tail, stand_alone};
+use quorate_engine::boot::{BootError, boot, engine::Engine, left_out};
 use quorate_engine::extension::ApplyHooks;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use quorate_engine::managed::{Managed, Services};
-use quorate_engine::{GroupId, StorageError};
+use quorate_engine::{GroupId, LogIndex, StorageError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const STORES: &str = "/data/member/state";
 
-/// Returns the directories of the root group's stores, oldest first.
-fn root_stores(disk: &MemDisk) -> Vec<PathBuf> {
+/// Returns the directories of a group's stores, oldest first.
+fn stores(disk: &MemDisk, group: GroupId) -> Vec<PathBuf> {
     let names = disk.list(Path::new(STORES)).unwrap_or_default();
-    let index = |name: &String| name.strip_prefix("1-")?.parse::<u64>().ok();
+    let prefix = format!("{}-", group.0);
+    let index = |name: &String| name.strip_prefix(&prefix)?.parse::<u64>().ok();
     let mut indexes: Vec<u64> = names.iter().filter_map(index).collect();
     indexes.sort_unstable();
-    indexes.iter().map(|index| format!("{STORES}/1-{index}").into()).collect()
+    indexes.iter().map(|index| format!("{STORES}/{prefix}{index}").into()).collect()
 }
 
 /// Replaces the root group's stores on `to` with the newest one on `from`, and returns whether that has
 /// been used.
 fn transplant(from: &MemDisk, to: &MemDisk) -> Result<bool, StorageError> {
-    let Some(source) = root_stores(from).pop() else { return Ok(false) };
-    for dir in root_stores(to) {
+    let Some(source) = stores(from, GroupId::ROOT).pop() else { return Ok(false) };
+    for dir in stores(to, GroupId::ROOT) {
         to.list(&dir)?.iter().try_for_each(|name| to.unlink(&dir.join(name)))?;
         for name in from.list(&source)? {
             let content = from.contents(source.join(&name)).unwrap_or_default();
@@ -74,6 +77,62 @@ impl World<User<'_>> {
                 "member {m} starts with the store of member {other}"
             );
         }
-        Ok(())
+
+        let survivor = members.iter().find_map(|m| Some((*m, self.settled_named_group(*m)?)));
+        survivor.map_or(Ok(()), |(m, (group, last))| self.check_left_out(m, group, last))
+    }
+
+    /// Returns a named group of member `m` whose log ends at its last committed entry, with that index.
+    fn settled_named_group(&self, m: usize) -> Option<(GroupId, LogIndex)> {
+        let live = self.slots[m].live.as_ref()?;
+        let group = self.groups().into_iter().rfind(|group| *group != GroupId::ROOT)?;
+
+        let synced = self.checkers.safety.synced_log(self.slots[m].node, group)?.last();
+        let committed = self.checkers.safety.committed_index(group);
+        (live.raft_state(group)?.last == committed && synced == committed)
+            .then_some((group, committed))
+    }
+
+    /// Forces a new cluster on a copy of member `m`, while `group`'s store has a wrong label. The group
+    /// must be left out, and must have all commands up to `last` once the label is right again.
+    fn check_left_out(&mut self, m: usize, group: GroupId, last: LogIndex) -> Checked {
+        let slot = &self.slots[m];
+        let config = self.boot_config(&slot.setup, slot.incarnation, slot.process);
+        let (node, copy) = (slot.node, slot.disk.fork());
+        let disk: Arc<dyn Disk> = Arc::new(copy.clone());
+
+        let mut labels = stores(&copy, group).into_iter().map(|dir| dir.join(".quorate"));
+        let (Some(label), None) = (labels.next(), labels.next()) else { return Ok(()) };
+        if copy.contents(&label).is_none() {
+            return Ok(());
+        }
+        copy.flip_bit(&label, 0);
+        self.report.count("left-out groups", 1);
+
+        let failed = |error: BootError| Violation {
+            rule: "foreign-store",
+            detail: format!("member {m} is not forced without its store of group {group}: {error}"),
+        };
+        copy.set_crash_after(1 + self.plan.stream("left-out").below(60));
+        let _interrupted = stand_alone(disk.clone(), config.clone(), Tail::Kept);
+        copy.clear_crash_after();
+        copy.kill_process();
+        stand_alone(disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
+
+        let before = left_out::retry(&disk, &config).map_err(failed)?;
+        copy.flip_bit(&label, 0);
+        let after = left_out::retry(&disk, &config).map_err(failed)?;
+        copy.crash();
+
+        let applier = boot(disk, config).map_err(failed)?.state.applier;
+        let voters = applier.meta(group).map(|meta| &meta.conf.voters[..]);
+        ensure!(
+            before.contains_key(&group) && after.is_empty() && voters == Some(&[node]),
+            "foreign-store",
+            "member {m} leaves out {before:?} while its store of group {group} is wrong, and then \
+             {after:?}. That group's voters are {voters:?}"
+        );
+        let view = applier.view(group).expect("the group has metadata");
+        self.app.references[&group].check_state("a group that was left out", last, &view)
     }
 }

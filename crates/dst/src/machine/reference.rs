@@ -252,6 +252,7 @@ impl<'a> Reference<'a> {
         }
         self.check_reply(name, (at.index, *token), &reply)?;
         self.check_state(name, at.index, &twin.machine.view())?;
+        self.check_hash(&twin)?;
         if !ends_entry {
             self.twin = Some(twin);
             return Ok(());
@@ -272,6 +273,21 @@ impl<'a> Reference<'a> {
             )));
         }
         self.twin = Some(twin);
+        Ok(())
+    }
+
+    /// Checks that the engine would not take the twin, whose state is right, for a replica that differs.
+    fn check_hash(&self, twin: &Instance<'a>) -> Checked {
+        let is_hashed = matches!(self.last().command.operation, Operation::Hash(_));
+        ensure!(
+            !is_hashed || twin.machine.state_hash() == self.machine.machine.state_hash(),
+            "state-equality",
+            "group {}: two replicas with the same state store different data at index {}, so the \
+             engine would report that they differ\n  `save` or `flush` must give equal replicas equal \
+             data. Otherwise implement `state_hash`.",
+            self.group,
+            self.last().at.index
+        );
         Ok(())
     }
 

@@ -47,7 +47,9 @@ pub(crate) fn removable_groups<M: StateMachine>(entries: &[Entry]) -> Vec<GroupI
     let removable = |entry: &Entry| match M::Extension::decode(&entry.data).ok()?.payload {
         Payload::Cluster(
             ClusterCommand::DestroyGroup { group, .. }
-            | ClusterCommand::Place(PlaceCommand::Report { group, .. }),
+            | ClusterCommand::Place(
+                PlaceCommand::Report { group, .. } | PlaceCommand::Replace { old: group, .. },
+            ),
         ) => Some(group),
         _ => None,
     };

@@ -485,15 +485,31 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
         assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted groups");
-        self.groups
-            .values()
-            .try_for_each(|state| self.check_not_ahead(state.group, state.meta.applied))?;
 
-        Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
-        let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
-        Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
+        let kept =
+            self.root.catalogue.groups.keys().copied().filter(|group| self.has_state(*group));
+        let kept = BTreeSet::from_iter(kept);
+        let root = Arc::make_mut(&mut self.root);
+        root.keep_only(&mut self.root_tree, node)?;
+        root.keep_only_on(&mut self.root_tree, node, |group| kept.contains(&group))?;
         self.follow_catalogue(BTreeMap::new())?;
 
+        Ok(self.restart_alone(gap, node, |_| true))
+    }
+
+    /// Returns whether this member has a replica of the group that is not empty, even if it has failed.
+    pub(crate) fn has_state(&self, group: GroupId) -> bool {
+        let applied = self.meta(group).map(|meta| meta.applied);
+        applied.or(self.quarantines.published(group)).is_some_and(|index| index > LogIndex::ZERO)
+    }
+
+    /// Makes `node` the only voter of the chosen groups that have not failed. See `stand_alone`.
+    pub(crate) fn restart_alone(
+        &mut self,
+        gap: u64,
+        node: NodeId,
+        is_chosen: impl Fn(GroupId) -> bool,
+    ) -> Vec<(GroupId, LogIndex, Term)> {
         self.unsaved_entries += 1;
         self.scope.changed.extend(self.groups.keys());
         let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {
@@ -505,6 +521,6 @@ impl<M: StateMachine> Applier<M> {
             meta.installed = (meta.applied, meta.term);
             (group, meta.applied, meta.term)
         };
-        Ok(self.groups.iter_mut().map(alone).collect())
+        self.groups.iter_mut().filter(|(group, _)| is_chosen(**group)).map(alone).collect()
     }
 }

@@ -8,6 +8,7 @@ use super::meta::GroupMeta;
 use super::quarantine::QuarantineChange;
 use super::{Applier, GroupState, replica};
 use crate::StateMachine;
+use crate::extension::ApplyHooks;
 use crate::extension::opener::Source;
 use crate::types::failure::{FailureKind, ReplicaFailure};
 use crate::types::{GroupId, LogIndex, StorageError};
@@ -29,7 +30,7 @@ impl<M: StateMachine> Applier<M> {
         self.opener.may_block()
     }
 
-    pub(super) fn may_fail_alone(&self, group: GroupId) -> bool {
+    pub(crate) fn may_fail_alone(&self, group: GroupId) -> bool {
         self.quarantines.is_enabled && group != GroupId::ROOT && self.runs_application()
     }
 
@@ -87,7 +88,7 @@ impl<M: StateMachine> Applier<M> {
 
     fn record_failure(&mut self, group: GroupId, failure: ReplicaFailure) {
         self.opener.on_failure(group);
-        self.quarantines.set_failure(group, failure.kind);
+        self.quarantines.set_failure(group, &failure);
         self.quarantines.report(QuarantineChange::Failed(group, failure));
 
         // That checkpoint lists a new group, and is followed by closing the machine.
@@ -111,14 +112,51 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         last: LogIndex,
     ) -> Result<(), StorageError> {
-        let Err(error) = self.check_not_ahead(group, last) else { return Ok(()) };
-        if !self.may_fail_alone(group) {
-            return Err(error);
+        match self.check_not_ahead(group, last) {
+            Err(error) if self.may_fail_alone(group) => self.fail_offline(group, error.to_string()),
+            checked => checked,
         }
+    }
 
-        let meta = self.state(group).meta.clone();
-        let failure = self.failure(group, meta.applied, FailureKind::Error, error.to_string());
-        self.fail_unopened(group, &meta, failure)
+    /// Stops a replica of a member that has not begun to run.
+    pub(crate) fn fail_offline(
+        &mut self,
+        group: GroupId,
+        cause: String,
+    ) -> Result<(), StorageError> {
+        self.fail_offline_as(FailureKind::Error, group, cause)
+    }
+
+    /// Stops the replica of a group that a forced cluster still lacks (`boot::left_out`).
+    pub(crate) fn leave_out(&mut self, group: GroupId, cause: &str) -> Result<(), StorageError> {
+        let cause = format!(
+            "the new cluster was forced without it, and its files are kept. Fix the cause and restart \
+             this member, or call `Node::replace_group` with a backup. The cause is: {cause}"
+        );
+        self.fail_offline_as(FailureKind::LeftOut, group, cause)
+    }
+
+    fn fail_offline_as(
+        &mut self,
+        kind: FailureKind,
+        group: GroupId,
+        cause: String,
+    ) -> Result<(), StorageError> {
+        let applied = self.quarantines.published(group).unwrap_or(self.state(group).meta.applied);
+        let failure = self.failure(group, applied, kind, cause);
+        self.fail_unopened(group, &GroupMeta { applied, ..GroupMeta::default() }, failure)
+    }
+
+    /// Flushes and syncs the groups that may fail alone, so that none of them fails a whole checkpoint
+    /// of a member that is not running.
+    pub(crate) fn save_each_or_fail_it(&mut self) -> Result<(), StorageError> {
+        for group in Vec::from_iter(self.groups().filter(|group| self.may_fail_alone(*group))) {
+            let state = self.change(group).expect("the group is loaded");
+            let applied = state.meta.applied;
+            let saved = state.machine.flush().and_then(|()| M::Extension::sync(&mut state.machine));
+            self.guard(group, applied, saved)?;
+        }
+        Ok(())
     }
 
     /// Stops a replica until a snapshot has replaced it. Its state stays on the disk until then.

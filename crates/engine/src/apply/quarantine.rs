@@ -72,6 +72,7 @@ struct Quarantined<M: StateMachine> {
     can_reopen: bool,
     /// `None` if a damaged page is the only cause.
     failure: Option<FailureKind>,
+    cause: String,
     /// The group may be reopened once `Applier::checkpoints` has reached this value. By then, any
     /// checkpoint that was running when the quarantine began has finished.
     reopen_after: u64,
@@ -115,9 +116,10 @@ impl<M: StateMachine> Quarantines<M> {
         self.changes.push(change);
     }
 
-    pub fn set_failure(&mut self, group: GroupId, kind: FailureKind) {
+    pub fn set_failure(&mut self, group: GroupId, failure: &ReplicaFailure) {
         let quarantined = self.groups.get_mut(&group).expect("the group is quarantined");
-        quarantined.failure = Some(kind);
+        quarantined.failure = Some(failure.kind);
+        quarantined.cause.clone_from(&failure.cause);
         quarantined.replay = None;
     }
 
@@ -139,6 +141,11 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether the group's state machine was dropped because of a damaged page or a failure.
     pub fn is_quarantined(&self, group: GroupId) -> bool {
         self.quarantines.groups.contains_key(&group)
+    }
+
+    /// Returns why each quarantined group was set aside.
+    pub(crate) fn quarantine_causes(&self) -> BTreeMap<GroupId, String> {
+        self.quarantines.groups.iter().map(|(group, it)| (*group, it.cause.clone())).collect()
     }
 
     /// Returns whether all groups and checkpoints must wait until the root group is repaired. They
@@ -254,6 +261,7 @@ impl<M: StateMachine> Applier<M> {
                 placeholder,
                 can_reopen,
                 failure: None,
+                cause: "a page of its state is damaged".into(),
                 reopen_after,
                 deferred,
                 replay: None,

@@ -10,6 +10,7 @@ use crate::io::Disk;
 use crate::types::{GroupId, HardState, LogIndex};
 use quorate_raft::probes::probe;
 use quorate_storage::wal::{Batch, DamagedEntry, Record};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The part of a Raft log that `discard_damaged_entries` removes.
@@ -49,8 +50,8 @@ impl Recovery {
 
     /// Fails if the member cannot start because of a damaged log entry. That is the case if the
     /// entry had been synced, is not yet in the store, and the cluster has no other member to
-    /// supply a copy.
-    pub(super) fn check_repairable(&self) -> Result<(), BootError> {
+    /// supply a copy. The groups that are `left_out` apply no entry.
+    pub(super) fn check_repairable(&self, left_out: &BTreeSet<GroupId>) -> Result<(), BootError> {
         let root = &self.root;
         let applied = self.log(GroupId::ROOT).map_or(LogIndex::ZERO, |(applied, ..)| applied);
         let is_alone = root.is_only_member(self.wal.identity().node);
@@ -59,7 +60,8 @@ impl Recovery {
         }
 
         let is_needed = |discarded: &Discarded| {
-            discarded.first.was_synced && !root.catalogue.is_destroyed(discarded.first.group)
+            let DamagedEntry { group, was_synced, .. } = discarded.first;
+            was_synced && !root.catalogue.is_destroyed(group) && !left_out.contains(&group)
         };
         match self.unapplied_damage().into_iter().find(is_needed) {
             Some(Discarded { first, last, .. }) => {

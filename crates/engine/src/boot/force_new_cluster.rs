@@ -18,14 +18,15 @@
 //!   the same cluster ID.
 
 use super::engine::Engine;
+use super::left_out::{Causes, LeftOut};
 use super::{BootConfig, BootError, Bootstrap, boot_with};
 use crate::StateMachine;
 use crate::apply::Applier;
 use crate::io::Disk;
-use crate::types::{GroupId, HardState};
+use crate::types::{GroupId, HardState, LogIndex, StorageError, Term};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
-use quorate_storage::wal::{Batch, Record};
+use quorate_storage::wal::{Batch, DamagedEntry, Record};
 use std::sync::Arc;
 
 /// What disaster recovery does with the tail of a Raft log: the entries after the commit index in
@@ -50,54 +51,82 @@ pub fn caught_up<M: StateMachine>(
     tail: Tail,
 ) -> Result<Engine<M>, BootError> {
     config.bootstrap = Bootstrap::Never;
-    let mut member = boot_with(disk, config, false)?;
-    let damaged = member.log.wal.damaged_entries();
+    let mut member = boot_with(disk, config, false, &Causes::new())?;
 
     // Apply the groups in ascending order of ID, which puts the root group first. Its log must come
     // first, because it may create and destroy the other groups.
     let mut next = Some(GroupId::ROOT);
     while let Some(group) = next {
-        // Read the entries directly from the WAL. Do not run the Raft replica, because it must not
-        // decide or send anything during this offline recovery.
-        let (hard, last) = member.core.logged(group).unwrap_or_default();
-        let mut end = if tail == Tail::Kept { last } else { hard.commit };
-
-        // The last write before a crash may be torn, so stop before a damaged entry that was never
-        // synced. Any other damaged entry makes the WAL read below fail.
-        if let Some(torn) = damaged
-            .iter()
-            .find(|entry| entry.group == group && !entry.was_synced && entry.index <= end)
-            && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
-        {
-            probe("restore/forced-cluster-skips-torn-entry");
-            let file = torn.path.display();
-            let entry = torn.index.0;
-            tracing::warn!(
-                %file,
-                entry,
-                "skipping the last entries of a Raft log because they were not completely \
-                 written to the WAL"
-            );
-            end = torn.index.prev();
+        catch_up(&mut member, group, tail)?;
+        if member.state.applier.is_quarantined(GroupId::ROOT) {
+            let cause = "a page of the default group is damaged; recover from another member, or \
+                         from a backup";
+            return Err(StorageError::application(cause).into());
         }
-
-        while let Some(meta) = member.state.applier.meta(group) {
-            let applied = meta.applied;
-            let end = buggify::limit("replay-batch", end, end.min(applied.next().next()));
-            let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
-            // The WAL may end before the index `end`. At boot, a group's only voter elects itself
-            // and appends an entry for its new term. `end` may count that entry, which is not in
-            // the WAL yet.
-            if entries.is_empty() {
-                break;
-            }
-            let budget = member.state.bounds.compact_entries;
-            member.state.applier.apply_within(group, &entries, Some(budget))?;
-        }
-
         next = member.state.applier.groups().find(|other| *other > group);
     }
     Ok(member)
+}
+
+/// Applies one group's Raft log, unless its replica fails.
+pub(super) fn catch_up<M: StateMachine>(
+    member: &mut Engine<M>,
+    group: GroupId,
+    tail: Tail,
+) -> Result<(), BootError> {
+    let damaged = member.log.wal.damaged_entries();
+
+    // Read the entries directly from the WAL. Do not run the Raft replica, because it must not
+    // decide or send anything during this offline recovery.
+    let (hard, last) = member.core.logged(group).unwrap_or_default();
+    let mut end = if tail == Tail::Kept { last } else { hard.commit };
+
+    // The last write before a crash may be torn, so stop before a damaged entry that was never
+    // synced. Any other damaged entry makes the WAL read below fail.
+    if let Some(torn) =
+        damaged.iter().find(|entry| entry.group == group && !entry.was_synced && entry.index <= end)
+        && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
+    {
+        probe("restore/forced-cluster-skips-torn-entry");
+        let file = torn.path.display();
+        let entry = torn.index.0;
+        tracing::warn!(
+            %file,
+            entry,
+            "skipping the last entries of a Raft log because they were not completely \
+             written to the WAL"
+        );
+        end = torn.index.prev();
+    }
+
+    // An application's named group is left out instead.
+    let is_lost = |entry: &&DamagedEntry| entry.group == group && entry.was_synced;
+    let applied = member.state.applier.meta(group).map_or(end, |meta| meta.applied);
+    if let Some(lost) = damaged.iter().filter(is_lost).find(|entry| entry.index > applied)
+        && member.state.applier.may_fail_alone(group)
+    {
+        let cause = format!("its log entry {} in {} is damaged", lost.index, lost.path.display());
+        return Ok(member.state.applier.fail_offline(group, cause)?);
+    }
+
+    while let Some(meta) = member.state.applier.meta(group) {
+        let applied = meta.applied;
+        let end = buggify::limit("replay-batch", end, end.min(applied.next().next()));
+        let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
+        // The WAL may end before the index `end`. At boot, a group's only voter elects itself
+        // and appends an entry for its new term. `end` may count that entry, which is not in
+        // the WAL yet.
+        if entries.is_empty() {
+            break;
+        }
+        let budget = member.state.bounds.compact_entries;
+        member.state.applier.apply_within(group, &entries, Some(budget))?;
+    }
+
+    match member.state.applier.meta(group).map(|meta| meta.applied) {
+        Some(applied) => Ok(member.state.applier.fail_if_ahead(group, applied)?),
+        None => Ok(()),
+    }
 }
 
 /// Makes this member the only member of its cluster. It is idempotent.
@@ -123,19 +152,22 @@ pub fn stand_alone_reporting<M: StateMachine>(
     tail: Tail,
     on_dropped: &mut dyn FnMut(&str, &str),
 ) -> Result<(), BootError> {
-    stand_alone_after(0, disk, config, tail, on_dropped)
+    stand_alone_after(0, disk, config, tail, on_dropped).map(drop)
 }
 
 /// Like `stand_alone_reporting`, but each log skips `gap` indexes, which the lost members may have used.
+/// Returns the names of the groups that have failed, and are left out.
 pub(crate) fn stand_alone_after<M: StateMachine>(
     gap: u64,
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
     tail: Tail,
     on_dropped: &mut dyn FnMut(&str, &str),
-) -> Result<(), BootError> {
-    let path = config.store_path();
-    let mut member = caught_up(disk, config, tail)?;
+) -> Result<Vec<String>, BootError> {
+    let (path, data_dir) = (config.store_path(), config.data_dir.clone());
+    let mut member = caught_up(disk.clone(), config, tail)?;
+    member.state.applier.save_each_or_fail_it()?;
+
     let node = member.core.config().node;
     if !member.state.applier.root().members.contains_key(&node) {
         probe("restore/forced-cluster-refuses-non-member");
@@ -147,8 +179,34 @@ pub(crate) fn stand_alone_after<M: StateMachine>(
     // because `Applier::stand_alone` below replaces the membership.
     report_dropped_groups(&member.state.applier, on_dropped);
     let starts = member.state.applier.stand_alone_after(gap, node)?;
+    restart_logs(&mut member, starts)?;
+
+    let failed = member.state.applier.quarantine_causes();
+    LeftOut { gap, groups: failed.keys().copied().collect() }.write(&*disk, &data_dir)?;
+
+    let root = member.state.applier.root();
+    let mut names = Vec::new();
+    for (id, cause) in failed.into_iter().filter(|(id, _)| !root.catalogue.is_replacement(*id)) {
+        let group = root.catalogue.name_of(id);
+        tracing::warn!(group, cause, "leaving out a group that has failed; its files are kept");
+        names.push(group);
+    }
+    Ok(names)
+}
+
+/// Writes a checkpoint, and then restarts each group's Raft log at its index and term in `starts`.
+pub(super) fn restart_logs<M: StateMachine>(
+    member: &mut Engine<M>,
+    mut starts: Vec<(GroupId, LogIndex, Term)>,
+) -> Result<(), BootError> {
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
+
+    // A group that has failed during the checkpoint still has its previous one, and needs its log.
+    starts.retain(|(group, ..)| !member.state.applier.is_quarantined(*group));
+    if starts.is_empty() {
+        return Ok(());
+    }
 
     let mut records = Vec::new();
     for (group, index, term) in starts {
@@ -173,7 +231,7 @@ fn report_dropped_groups<M: StateMachine>(
 ) {
     let root = applier.root();
     for (&group, listed) in &root.catalogue.groups {
-        if applier.meta(group).is_some_and(|meta| !meta.is_empty()) {
+        if applier.has_state(group) || root.catalogue.is_replacement(group) {
             continue;
         }
         let holders = root.members.values().filter(|member| listed.is_on(member.id));

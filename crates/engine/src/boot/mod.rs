@@ -17,6 +17,7 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
+pub mod left_out;
 #[doc(hidden)]
 pub mod marker_file;
 #[doc(hidden)]
@@ -44,6 +45,7 @@ use crate::types::{
     ConfState, GroupId, GroupInfo, LogIndex, Member as MemberRow, StorageError, Term, limits,
 };
 use engine::Engine;
+use left_out::{Causes, LeftOut};
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
 use quorate_storage::wal::{Batch, DamagedEntry, Record, TornTail, Wal, WalOptions};
@@ -186,15 +188,25 @@ pub fn boot<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
 ) -> Result<Engine<M>, BootError> {
-    boot_with(disk, config, true)
+    boot_without(disk, config, &Causes::new())
 }
 
-/// Like `boot`, but `has_peers` says whether other members can repair a damaged page. If it is
-/// false, a damaged page is an error.
+/// Like `boot`, but the replicas of the groups that `left_out::retry` has returned start as failed.
+pub(crate) fn boot_without<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+    left_out: &Causes,
+) -> Result<Engine<M>, BootError> {
+    boot_with(disk, config, true, left_out)
+}
+
+/// Like `boot_without`, but `has_peers` says whether other members can repair a damaged page. If it is
+/// false, a damaged page is an error, unless the groups are an application's, which can fail alone.
 fn boot_with<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
     has_peers: bool,
+    left_out: &Causes,
 ) -> Result<Engine<M>, BootError> {
     let lock = match lock_existing(&*disk, &config.data_dir)? {
         Some(lock) => lock,
@@ -214,8 +226,8 @@ fn boot_with<M: StateMachine>(
             Recovery::plan(&disk, &config)?
         }
     };
-    recovery.check_repairable()?;
-    recovery.run(disk, config, lock, has_peers)
+    recovery.check_repairable(&LeftOut::read(&*disk, &config.data_dir)?.groups)?;
+    recovery.run(disk, config, lock, has_peers, left_out)
 }
 
 /// The result of `check`: a summary of a WAL that has passed all checks.

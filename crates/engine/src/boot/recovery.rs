@@ -16,6 +16,7 @@
 //! (`super::damage`).
 
 use super::engine::Engine;
+use super::left_out::Causes;
 use super::{BootConfig, BootError, WAL_DIR_FILE, side_file};
 use crate::StateMachine;
 use crate::apply::meta::GroupMeta;
@@ -156,6 +157,7 @@ impl Recovery {
         mut config: BootConfig<M>,
         lock: Box<dyn DiskLock>,
         has_peers: bool,
+        left_out: &Causes,
     ) -> Result<Engine<M>, BootError> {
         let Recovery { mut wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
@@ -194,7 +196,7 @@ impl Recovery {
             config.core.origin,
             config.checkpoint,
             config.store.cache_bytes as u64,
-            has_peers,
+            has_peers || opener.may_block(),
         )?;
         if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
             probe("upgrade/new-cluster-prepared");
@@ -204,6 +206,9 @@ impl Recovery {
         let mut starts = Vec::new();
         for (group, mut boot) in replicas {
             applier.fail_if_ahead(group, boot.last)?;
+            if let Some(cause) = left_out.get(&group) {
+                applier.leave_out(group, cause)?;
+            }
             let state = applier.boot_batch_or_placeholder(group)?;
             // What an application's own store has applied is committed too. The group has no snapshot
             // before it has replayed that far, and its quorum may need one.

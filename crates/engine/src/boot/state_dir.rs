@@ -14,7 +14,8 @@ pub fn remove_all(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
         return Ok(());
     }
     remove_tree(disk, dir)?;
-    disk.sync_dir(dir.parent().expect("the directory is in a data directory"))
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    disk.sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
 fn remove_tree(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {

@@ -136,7 +136,18 @@ impl Catalogue {
         self.groups.iter().filter(differs).map(|(group, _)| *group)
     }
 
-    /// Returns the group with this name.
+    /// Returns the group with this name that is being loaded. It may be the replacement of another.
+    pub(crate) fn find_loading(&self, name: &str) -> Option<GroupId> {
+        let is_it = |info: &GroupInfo| info.name == name && info.phase == Phase::Loading;
+        self.groups.iter().find(|(_, listed)| is_it(&listed.keyspace)).map(|(group, _)| *group)
+    }
+
+    /// Returns whether the group is being loaded to replace an older one of the same name.
+    pub(crate) fn is_replacement(&self, group: GroupId) -> bool {
+        self.phase(group) == Phase::Loading && self.find(&self.name_of(group)) != Some(group)
+    }
+
+    /// Returns the group with this name, and not its unfinished replacement.
     pub fn find(&self, name: &str) -> Option<GroupId> {
         if name == ROOT_GROUP_NAME {
             return Some(GroupId::ROOT);

@@ -41,6 +41,51 @@ impl ClusterState {
             return Ok(if is_same { Ok(group) } else { Err(Error::GroupExists) });
         }
 
+        self.add_group(tree, info, load, placement)
+    }
+
+    /// Creates a second group with the name of `old`, unless there is one already.
+    pub(super) fn create_replacement(
+        &mut self,
+        tree: &mut Tree,
+        old: GroupId,
+        load: Option<LoadId>,
+        placement: Placement,
+    ) -> Verdict<GroupId> {
+        let Some(listed) = self.catalogue.groups.get(&old) else {
+            return Ok(Err(Error::GroupNotFound));
+        };
+        let name = &listed.keyspace.name;
+        if self.catalogue.find_loading(name).is_some() {
+            return Ok(Err(Error::GroupExists));
+        }
+
+        let info = GroupInfo { phase: Phase::Loading, ..listed.keyspace.clone() };
+        self.add_group(tree, info, load, Some(placement))
+    }
+
+    pub(super) fn replace_group(
+        &mut self,
+        tree: &mut Tree,
+        old: GroupId,
+        new: GroupId,
+    ) -> Verdict<ClusterReply> {
+        let name = self.catalogue.groups.get(&old).map(|listed| &listed.keyspace.name);
+        if old == new || name.and_then(|name| self.catalogue.find_loading(name)) != Some(new) {
+            return Ok(Err(Error::GroupNotFound));
+        }
+
+        self.destroy_group(tree, old, None)?.expect("it is listed");
+        self.change_group(tree, new, |info| info.phase = Phase::Serving)
+    }
+
+    fn add_group(
+        &mut self,
+        tree: &mut Tree,
+        info: GroupInfo,
+        load: Option<LoadId>,
+        placement: Option<Placement>,
+    ) -> Verdict<GroupId> {
         if self.catalogue.groups.len() >= limits::GROUPS_MAX {
             return Ok(Err(Error::TooManyGroups));
         }
@@ -189,6 +234,32 @@ mod tests {
         assert_eq!(loaded.listed()[&group], expected);
         root.run(&mut tree, LogIndex(2), destroy(None)).expect("no disk").expect("it is there");
         assert!(root.catalogue.is_destroyed(group) && root.catalogue.find("a").is_none());
+    }
+
+    #[test]
+    fn a_name_moves_to_a_replacement_in_one_step_or_not_at_all() {
+        let (mut root, mut tree) = root();
+        let old = root.create_group(&mut tree, "a".into(), 0, None, None).unwrap().unwrap();
+        let mut begin = |root: &mut ClusterState| {
+            let placement = Placement { homes: [NodeId(1)].into(), ..Placement::default() };
+            root.create_replacement(&mut tree, old, Some(LoadId(7)), placement).unwrap()
+        };
+
+        let cancelled = begin(&mut root).unwrap();
+        assert_eq!(begin(&mut root), Err(Error::GroupExists));
+        root.catalogue.groups.remove(&cancelled);
+        let new = begin(&mut root).unwrap();
+
+        for wrong in [cancelled, old] {
+            assert_eq!(
+                root.replace_group(&mut tree, old, wrong).unwrap(),
+                Err(Error::GroupNotFound)
+            );
+            assert_eq!(root.catalogue.find("a"), Some(old));
+        }
+        root.replace_group(&mut tree, old, new).unwrap().unwrap();
+        assert_eq!(root.catalogue.find("a"), Some(new));
+        assert!(root.catalogue.is_destroyed(old) && root.catalogue.phase(new) == Phase::Serving);
     }
 
     #[test]

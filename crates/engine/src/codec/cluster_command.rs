@@ -35,7 +35,7 @@ wire_table! {
         }, since ClusterVersion::V1;
         // 18 is `CREATE_TO_LOAD_WITHOUT_ID`.
         20 => GroupLoaded { group: Varint }, since ClusterVersion::V1;
-        21 => Place(command: Nested), since ClusterVersion::V1;
+        21 => Place(command: Nested), since command.since();
         22 => CreateToLoad {
             name: Text,
             quota_bytes: Varint,

@@ -21,6 +21,7 @@ pub mod checksum;
 mod cluster_command;
 #[doc(hidden)]
 pub mod command_batch;
+pub(crate) mod digest;
 #[doc(hidden)]
 pub mod encoding;
 pub mod frame;

@@ -9,6 +9,7 @@ use super::table::wire_table;
 use super::varint::{put_bool, put_bytes, put_varint};
 use crate::types::group::LoadId;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason, Site, Stage};
+use crate::types::version::ClusterVersion;
 use crate::types::{LogIndex, NodeId, Term};
 use bytes::{BufMut, BytesMut};
 #[cfg(test)]
@@ -104,18 +105,24 @@ wire_table! {
             load: OptionalLoad,
             copies: Varint,
             away: MemberSet,
-        };
-        2 => Want { group: Varint, copies: Varint, pins: MemberSet };
+        }, since ClusterVersion::V1;
+        2 => Want { group: Varint, copies: Varint, pins: MemberSet }, since ClusterVersion::V1;
         3 => Mark {
             member: Varint,
             zone: Optional<Text>,
             is_drained: Optional<Flag>,
             is_full: Optional<Flag>,
-        };
-        4 => Move { group: Varint, moves: Varint, target: MemberSet, reason: Variant };
-        5 => Report { group: Varint, moves: Varint, term: Varint, index: Varint, stage: Variant };
-        6 => Forgotten { group: Varint, member: Varint, at: Varint };
-        7 => Weigh { group: Varint, weight: NarrowVarint };
+        }, since ClusterVersion::V1;
+        4 => Move { group: Varint, moves: Varint, target: MemberSet, reason: Variant }, since ClusterVersion::V1;
+        5 => Report { group: Varint, moves: Varint, term: Varint, index: Varint, stage: Variant }, since ClusterVersion::V1;
+        6 => Forgotten { group: Varint, member: Varint, at: Varint }, since ClusterVersion::V1;
+        7 => Weigh { group: Varint, weight: NarrowVarint }, since ClusterVersion::V1;
+        8 => CreateReplacement {
+            old: Varint,
+            load: OptionalLoad,
+            away: MemberSet,
+        }, since ClusterVersion::V6;
+        9 => Replace { old: Varint, new: Varint }, since ClusterVersion::V6;
     }
 }
 

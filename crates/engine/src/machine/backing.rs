@@ -33,6 +33,11 @@ pub trait Backing {
         Ok(None)
     }
 
+    /// Saves a state that is in memory, and returns the hash and the size of the result.
+    fn hash_saved(&self) -> Option<(u64, u64)> {
+        None
+    }
+
     /// Allows a journal of commands in the trees, which needs cluster version 3.
     fn allow_journal(&mut self) {}
 

@@ -111,11 +111,13 @@ pub trait StoreMachine: Sized + Send + 'static {
         false
     }
 
-    /// See [`StateMachine::state_hash`]. It must cover every applied command, committed or not. It is
-    /// called after each batch, so keep a running hash.
-    fn state_hash(&self) -> u64 {
-        0
-    }
+    /// Returns a hash of the data, with every applied command, committed or not. It is called after each
+    /// batch, so keep a running hash. A [`Restorer`] must compute it from the records that it gets.
+    ///
+    /// The engine cannot read the store, so this is its only way to find a replica that
+    /// [differs](StateMachine::state_hash), or a snapshot or backup that omits data. Return 0 only to do
+    /// without those checks, and never for an empty store.
+    fn state_hash(&self) -> u64;
 }
 
 /// Builds a store from the records of [`StoreMachine::snapshot`].

@@ -1,6 +1,7 @@
 //! Applies the commands of one log entry: their versions, their time, their sessions, and the
 //! application's part.
 
+use super::engine_hash::EngineHash;
 use super::header::Header;
 use super::machine_type::{AnyCalls, AnyReply, Called, MachineType};
 use super::reply_log::ReplyLog;
@@ -26,6 +27,7 @@ pub(super) struct Applying<'a> {
     pub header: &'a mut Header,
     pub is_header_dirty: &'a mut bool,
     pub sessions: &'a mut SessionTable,
+    pub engine_hash: &'a mut EngineHash,
     pub latest: &'a mut (LogIndex, u8),
     pub replies: Option<&'a mut ReplyLog>,
 }
@@ -115,9 +117,10 @@ impl Applying<'_> {
     ) -> Result<Reply<AnyReply>, StorageError> {
         let (index, position) = *self.latest;
         *self.latest = (self.at.index, if index == self.at.index { position + 1 } else { 0 });
-        if self.header.is_unused && !matches!(operation, Operation::Advance) {
+        if self.header.is_unused && !matches!(operation, Operation::Advance | Operation::Hash(_)) {
             self.header_mut().is_unused = false;
         }
+        self.engine_hash.is_stale |= !matches!(operation, Operation::Hash(_));
 
         match operation {
             Operation::Apply(command) if has_caller => {
@@ -125,6 +128,11 @@ impl Applying<'_> {
             }
             Operation::Apply(command) => self.call(command, false).map(|_| Reply::Done),
             Operation::Advance => Ok(Reply::Done),
+            // That needs the whole machine, which is locked until the entry ends.
+            Operation::Hash(step) => {
+                self.engine_hash.requested = Some(step);
+                Ok(Reply::Done)
+            }
             Operation::OpenSession { id, ttl_ms } => {
                 let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
                 self.sessions.open(tree, id, ttl_ms, self.header.time_ms).map(|()| Reply::Done)

@@ -14,6 +14,7 @@
 //! groups. The leader of an idle group proposes an empty entry when one is due. A machine that uses
 //! neither keeps the encoding of earlier releases.
 
+use super::HashStep;
 use crate::SessionId;
 use crate::codec::checksum::crc32;
 use crate::codec::proposal::{
@@ -37,6 +38,8 @@ const OPEN_SESSION: u8 = 2;
 const APPLY_ONCE: u8 = 3;
 const CLOSE_SESSION: u8 = 4;
 const APPLY_ONCE_WITH_DIGEST: u8 = 5;
+const UPDATE_HASH: u8 = 6;
+const REMOVE_HASH: u8 = 7;
 const RECLAIMS: u8 = 1;
 const HAS_EPOCH: u8 = 2;
 
@@ -71,6 +74,8 @@ pub enum Operation<C = Bytes> {
     /// Applies a command, unless the session has done so. `digest` identifies the command. If it
     /// is 0, decoding fills in the checksum of the encoded command.
     ApplyOnce { id: SessionId, sequence: u64, digest: u32, command: C },
+    /// Changes the hash that the engine keeps of the state.
+    Hash(HashStep),
 }
 
 impl<C> Operation<C> {
@@ -83,7 +88,7 @@ impl<C> Operation<C> {
     }
 
     pub fn uses_session(&self) -> bool {
-        !matches!(self, Operation::Apply(_) | Operation::Advance)
+        !matches!(self, Operation::Apply(_) | Operation::Advance | Operation::Hash(_))
     }
 
     /// Returns the same operation, with the application's command in another form.
@@ -92,6 +97,7 @@ impl<C> Operation<C> {
         match *self {
             Operation::Apply(ref command) => Operation::Apply(convert(command)),
             Operation::Advance => Operation::Advance,
+            Operation::Hash(step) => Operation::Hash(step),
             Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
             Operation::CloseSession { id } => Operation::CloseSession { id },
             Operation::ApplyOnce { id, sequence, digest, ref command } => {
@@ -144,6 +150,9 @@ impl<C: AsRef<[u8]>> Command<C> {
     /// Returns the oldest cluster version at which every member can apply this command.
     #[inline]
     pub(super) fn min_version(&self) -> ClusterVersion {
+        if matches!(self.operation, Operation::Hash(_)) {
+            return ClusterVersion::V6;
+        }
         if self.explicit_digest().is_some() {
             return ClusterVersion::V5;
         }
@@ -207,6 +216,8 @@ impl Command {
         match &self.operation {
             Operation::Apply(_) => out.put_u8(APPLY),
             Operation::Advance => out.put_u8(ADVANCE),
+            Operation::Hash(HashStep::Update) => out.put_u8(UPDATE_HASH),
+            Operation::Hash(HashStep::Remove) => out.put_u8(REMOVE_HASH),
             Operation::OpenSession { id, ttl_ms } => {
                 out.put_u8(OPEN_SESSION);
                 out.put_u64_le(id.0);
@@ -273,6 +284,8 @@ impl<'a> Command<&'a [u8]> {
         let operation = match r.u8("kind of operation")? {
             APPLY => Some(Operation::Apply(r.rest())),
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
+            UPDATE_HASH => r.finish().ok().map(|()| Operation::Hash(HashStep::Update)),
+            REMOVE_HASH => r.finish().ok().map(|()| Operation::Hash(HashStep::Remove)),
             OPEN_SESSION => {
                 let id = SessionId(r.u64_le("session")?);
                 let ttl_ms = r.varint("session's TTL")?;
@@ -332,9 +345,11 @@ mod tests {
         let once =
             Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: EMPTY_LIST };
         let unordered = Operation::ApplyOnce { id, sequence: 9, digest: 6, command: EMPTY_LIST };
-        let cases: [(_, &[u8]); 6] = [
+        let cases: [(_, &[u8]); 8] = [
             (Operation::Apply(EMPTY_LIST), &[0, 0]),
             (Operation::Advance, &[1]),
+            (Operation::Hash(HashStep::Update), &[6]),
+            (Operation::Hash(HashStep::Remove), &[7]),
             (Operation::OpenSession { id, ttl_ms: 5 }, &[2, 7, 0, 0, 0, 0, 0, 0, 0, 5]),
             (Operation::CloseSession { id }, &[4, 7, 0, 0, 0, 0, 0, 0, 0]),
             (once, &[3, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0]),
@@ -351,7 +366,7 @@ mod tests {
     #[test]
     fn arbitrary_bytes_decode_to_what_they_encode_or_not_at_all() {
         let mut runner = proptest::test_runner::TestRunner::deterministic();
-        let tails = proptest::collection::vec(0..6_u8, 0..20);
+        let tails = proptest::collection::vec(0..8_u8, 0..20);
         let check = |tail: Vec<u8>| {
             let bytes = Bytes::from([&[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, STAMPED], &tail[..]].concat());
             let command = decoded(&bytes).filter(|it| !it.is_plain());

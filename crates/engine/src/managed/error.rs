@@ -1,6 +1,6 @@
 //! Why a request failed, and why a binary cannot run a group.
 
-use crate::types::failure::{FailureKind, ReplicaFailure};
+use crate::types::failure::ReplicaFailure;
 use crate::types::{Error, GroupId, LogIndex, Member, NodeId, StorageError};
 
 /// Why a request to a [`Node`](crate::Node) or a [`Group`](crate::Group) failed.
@@ -10,6 +10,10 @@ pub enum RequestError {
     /// The engine refused the request, or could not complete it in time.
     #[error(transparent)]
     Engine(#[from] Error),
+    /// A request that is safe to repeat, such as a read or a command in a session, has timed out. A
+    /// [`propose`](crate::Group::propose) that times out fails with [`Engine`](Self::Engine) instead.
+    #[error(transparent)]
+    Unanswered(Error),
     /// This member has no replica of the group. Send the request to one of `hosts`.
     #[error(
         "this member has no replica of group {group:?}; send the request to one of these members: \
@@ -91,7 +95,7 @@ pub enum RequestError {
         /// The last entry that is gone.
         up_to: LogIndex,
     },
-    /// This member's replica has another `state_hash` than the others, so it serves no read, write or backup.
+    /// This member's replica has another state than the others, so it serves no read, write or backup.
     #[error("this member's replica differs from the others; use another member")]
     Diverged,
     /// The time was not reset, because the wall clocks of a majority of the voters do not agree.
@@ -116,7 +120,7 @@ pub enum RequestError {
     },
     /// The group's only replica cannot be discarded, because no other could replace it.
     #[error(
-        "this member has the group's only replica; delete the group and import a backup instead"
+        "this member has the group's only replica; call `Node::replace_group` with a backup instead"
     )]
     OnlyReplica,
     /// This member cannot import a group now, for the given reason.
@@ -126,7 +130,7 @@ pub enum RequestError {
 
 impl RequestError {
     /// Returns whether the request may have taken effect, or may still do so. Retrying such a
-    /// command is safe only if the state machine recognizes duplicates.
+    /// command is safe only in a session, or if the state machine recognizes duplicates.
     pub fn is_outcome_unknown(&self) -> bool {
         matches!(
             self,
@@ -136,14 +140,16 @@ impl RequestError {
                     | Error::TimeoutLeaderFail
                     | Error::TimeoutConnectionLost
                     | Error::TimeoutLeaderTransfer
-            ) | RequestError::ReplicaFailed { is_outcome_unknown: true, .. }
+            ) | RequestError::Unanswered(_)
+                | RequestError::ReplicaFailed { is_outcome_unknown: true, .. }
         )
     }
 
-    /// Returns whether the same request to the same member may succeed after a short wait.
+    /// Returns whether the same request to the same member may succeed after a short wait, and is safe
+    /// to repeat. It is false for a [`propose`](crate::Group::propose) whose
+    /// [outcome is unknown](Self::is_outcome_unknown), because a retry could apply the command twice.
     pub fn is_transient(&self) -> bool {
         match self {
-            RequestError::Engine(Error::Stopped) => false,
             RequestError::Engine(
                 Error::TooManyRequests
                 | Error::NoLeader
@@ -152,10 +158,13 @@ impl RequestError {
                 | Error::NotEnoughStarted
                 | Error::LearnerNotReady,
             )
+            | RequestError::Unanswered(_)
             | RequestError::CatchingUp { .. }
             | RequestError::StoreUnavailable { .. } => true,
-            RequestError::ReplicaFailed { failure, .. } => failure.kind != FailureKind::Error,
-            other => other.is_outcome_unknown(),
+            RequestError::ReplicaFailed { failure, is_outcome_unknown } => {
+                !is_outcome_unknown && failure.kind.may_end()
+            }
+            _ => false,
         }
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! `Managed` is a state machine that wraps the application's, and `Services` is its extension. They keep their
 //! replicated state in one more tree, so checkpoints, snapshots and repairs need not know of them.
-//! A machine that uses no service leaves that tree empty, and its commands are encoded as the empty
-//! extension encodes them. Everything else needs cluster version 3.
+//! A machine that uses no service has only the engine's hash in that tree, from cluster version 6 on. Its
+//! commands are encoded as the empty extension encodes them. The services need cluster version 3.
 //!
 //! All of this is synchronous, and the simulator runs it.
 
@@ -13,8 +13,8 @@ pub mod backup;
 mod clock;
 mod command;
 mod containment;
-mod digest;
 mod directories;
+mod engine_hash;
 mod error;
 mod header;
 mod machine;
@@ -34,6 +34,7 @@ mod view;
 
 pub use command::{Command, Operation, Stamp};
 pub use containment::INJECTED_FAILURE;
+pub use engine_hash::HashStep;
 pub use error::{RequestError, VersionError};
 pub use machine::Managed;
 pub use machine_type::{AnyReply, AnyView, MachineType};
@@ -44,7 +45,6 @@ pub use sessions::Reply;
 pub use status::{GroupStatus, PeerProgress};
 pub use view::Indexed;
 
-pub(crate) use digest::unordered_digest;
 pub(crate) use error::urls;
 pub(crate) use services::{Diverged, Needs};
 

@@ -148,7 +148,10 @@ impl OwnStore {
 }
 
 fn remedy(group: GroupId) -> &'static str {
-    if group == GroupId::ROOT { "replace this member" } else { "call `Group::discard_replica`" }
+    if group == GroupId::ROOT {
+        return "replace this member";
+    }
+    "call `Group::discard_replica`, or `Node::replace_group` with a backup if no other replica works"
 }
 
 /// Names the replica. A cluster that is created again has the same IDs, except that of the data

@@ -42,10 +42,10 @@ pub(super) fn rebase(mut item: SnapshotItem, saved: LogIndex, restored: LogIndex
     item
 }
 
-/// Fails if a copy's hash differs from its original's. A hash of 0 is not compared.
+/// Fails if a copy's hash differs from its original's.
 pub(super) fn check(original: Option<u64>, copy: u64) -> Result<(), StorageError> {
     match original {
-        Some(original) if copy != 0 && copy != original => Err(StorageError::application(format!(
+        Some(original) if copy != original => Err(StorageError::application(format!(
             "the copy's state hash is {copy:x}, but that of the original was {original:x}. Saving or \
              restoring the state loses a part of it"
         ))),

@@ -35,7 +35,7 @@ pub struct GroupStatus {
     pub peers: Vec<PeerProgress>,
     /// The members that vote in this group. A new replica lists none until its snapshot is checkpointed.
     pub voters: Vec<NodeId>,
-    /// The members whose `state_hash` differs from the majority's, or all that were compared if there is
+    /// The members whose state's hash differs from the majority's, or all that were compared if there is
     /// no majority. Only the leader knows them all, and a member that differs lists itself.
     pub diverged: Vec<NodeId>,
     /// Why this member has stopped its replica, if it has.

@@ -1,6 +1,7 @@
 //! The groups that need a log entry although no client sends one: their deadline has passed, or they
 //! have yet to be migrated or to reset their time.
 
+use super::HashStep;
 use crate::types::GroupId;
 use std::collections::BTreeMap;
 
@@ -11,6 +12,8 @@ pub struct Summary {
     pub epoch: u64,
     pub time_ms: u64,
     pub due_ms: Option<u64>,
+    /// See `EngineHash::next_step`.
+    pub hash_step: Option<(HashStep, u64)>,
 }
 
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use crate::core::config::CoreConfig;
 use crate::effects::jobs::ApplyWorkerJob;
 use crate::io::{Disk, Entropy, OsDisk, TaskKind, biased_select, tokio_backend::OsEntropy};
 use crate::managed::backup::{BackupError, BackupWriter, Backups, Pinned, restore, saved_groups};
-use crate::managed::{GroupStatus, MachineType, RECOVERY_GAP, RequestError};
+use crate::managed::{GroupStatus, MachineType, RECOVERY_GAP, RequestError, Settings};
 use crate::types::callback::Callback;
 use crate::types::{ClusterId, GroupId, Incarnation, LogIndex, NodeId};
 use crate::{Error, StateMachine};
@@ -37,8 +37,9 @@ where
     /// Saves every group to the file `path`, while the member keeps serving. The backup includes
     /// every command that was acknowledged before the call, so this needs a quorum.
     ///
-    /// The file is replaced atomically. If this member lacks a replica of a group, the call fails
-    /// with [`BackupError::Incomplete`].
+    /// The call restores each group on trial, in a temporary directory beside the file, and compares its
+    /// [`state_hash`](StateMachine::state_hash) with the original's. Only then does it replace the file,
+    /// atomically. If this member lacks a replica of a group, it fails with [`BackupError::Incomplete`].
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
         self.root.save(path.as_ref().into(), Selection::All).await.map(drop)
     }
@@ -66,8 +67,8 @@ where
     /// and then [`start`](Self::start) them. The URLs may differ from those of the old cluster, but
     /// the cluster's name must not.
     ///
-    /// The call blocks, and verifies the files first. If it fails or is killed, the directory holds
-    /// no member.
+    /// The call blocks, and never overwrites a member. It verifies the files and opens every restored
+    /// state. If it fails or is killed, the directory holds no member.
     pub fn restore(config: &Config, files: &[impl AsRef<Path>]) -> Result<(), BackupError> {
         let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
         let backups = Backups::open(&OsDisk, &files, &config.cluster_name)?;
@@ -92,8 +93,10 @@ where
     /// repeat it.
     ///
     /// Commands that had not reached this member are lost, and so are the groups of which it has no
-    /// replica. Returns the names of those groups. **Never start a former member again:** with a
-    /// quorum, they would continue as a second cluster.
+    /// replica. A named group whose replica fails is left out, but keeps its files and its log: it
+    /// stays failed, and each start tries it again. Returns the names of the groups of both kinds.
+    ///
+    /// **Never start a former member again:** with a quorum, they would continue as a second cluster.
     pub fn force_new_cluster(config: &Config) -> Result<Vec<String>, StartError> {
         force_new_cluster(MachineType::of::<M>(), config)
     }
@@ -130,8 +133,8 @@ fn force_new_cluster(
     let boot = config.boot_config(machine_type, core, Bootstrap::Never);
     let mut lost = Vec::new();
     let on_dropped = &mut |group: &str, _: &str| lost.push(group.to_string());
-    stand_alone_after(RECOVERY_GAP, disk, boot, Tail::Kept, on_dropped)?;
-    Ok(lost)
+    let left_out = stand_alone_after(RECOVERY_GAP, disk, boot, Tail::Kept, on_dropped)?;
+    Ok([lost, left_out].concat())
 }
 
 fn offline_core(cluster: ClusterId, node: NodeId) -> CoreConfig {
@@ -140,7 +143,8 @@ fn offline_core(cluster: ClusterId, node: NodeId) -> CoreConfig {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Saves this member's replica to the file `path`, for [`Node::import_group`]. The group needs no
+    /// Saves this member's replica to the file `path`, for [`Node::import_group`] or
+    /// [`Node::replace_group`]. The file is checked like that of [`Node::backup`]. The group needs no
     /// quorum, so the file lacks the commands that this replica has not applied.
     pub async fn export(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
         self.root().save(path.as_ref().into(), Selection::Replica(self.id())).await.map(drop)
@@ -208,7 +212,9 @@ impl<M: StateMachine> Group<M> {
             }
             added?;
         }
-        writer.finish()?;
+
+        let settings = Settings::new(self.machine_type, self.member.context.clone());
+        writer.finish(shared.node, &settings)?;
         Ok(missing)
     }
 

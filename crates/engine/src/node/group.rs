@@ -8,12 +8,12 @@ use super::frontend::NodeFrontend;
 use super::lifecycle::Handle;
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::ClusterState;
+use crate::codec::digest::unordered_digest;
 use crate::codec::proposal::{decode_serde, encode_serde};
 use crate::effects::action::{Action, Answer, AnswerOf, Token};
 use crate::io::{Mono, TaskKind};
 use crate::managed::{
     AnyReply, AnyView, Indexed, MachineType, Managed, Needs, Operation, RequestError,
-    unordered_digest,
 };
 use crate::node::group::watch::{Commands, Watch};
 use crate::runtime::shared::{Shared, lock};
@@ -79,7 +79,8 @@ impl<M: StateMachine> Group<M> {
     /// command to disk and this member has applied it. A follower forwards it to the leader.
     ///
     /// One call applies the command at most once. If [`RequestError::is_outcome_unknown`] is true,
-    /// or the future is dropped, the command may still be applied later.
+    /// or the future is dropped, the command may still be applied later. After an error that
+    /// [`is_transient`](RequestError::is_transient) it will not, so a retry is safe.
     pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
         self.submit_command(command, Operation::Apply).await
     }
@@ -140,8 +141,10 @@ impl<M: StateMachine> Group<M> {
             Box::pin(self.prepare(needs)).await?;
         }
 
+        let is_repeatable = !matches!(operation, Operation::Apply(_));
         let propose = |token| Action::Propose { group: self.id, token, command: operation.into() };
-        match self.request(propose).await {
+        let answer = self.member.shared.request(None, propose).await;
+        match answer.map_err(|error| self.explain(error, is_repeatable)) {
             Ok(AnswerOf::Applied { response, .. }) => Ok(response),
             Ok(other) => unreachable!("a proposal was answered with {other:?}"),
             Err(error) => {
@@ -334,17 +337,31 @@ impl<M: StateMachine> Group<M> {
         Ok(slot.ok_or(Error::Stopped)?)
     }
 
+    /// Makes a request that is safe to repeat.
     pub(super) async fn request(
         &self,
         action: impl FnOnce(Token) -> Action<Managed>,
     ) -> Result<Answer<Managed>, RequestError> {
-        self.member.shared.request(None, action).await.map_err(|error| match error {
-            RequestError::Engine(Error::GroupElsewhere) => {
-                self.not_hosted(&self.member.cluster_state())
-            }
-            RequestError::Engine(error) => self.explain(error),
-            error => error,
-        })
+        self.member.shared.request(None, action).await.map_err(|error| self.explain(error, true))
+    }
+
+    /// Adds what the core does not know to its error.
+    #[cold]
+    fn explain(&self, error: RequestError, is_repeatable: bool) -> RequestError {
+        let RequestError::Engine(cause) = error else { return error };
+        if cause == Error::GroupElsewhere {
+            return self.not_hosted(&self.member.cluster_state());
+        }
+
+        let explained = self.blame_failure(cause.clone());
+        let is_final = match &explained {
+            RequestError::ReplicaFailed { failure, .. } => !failure.kind.may_end(),
+            _ => cause == Error::Stopped,
+        };
+        if is_repeatable && explained.is_outcome_unknown() && !is_final {
+            return RequestError::Unanswered(cause);
+        }
+        explained
     }
 
     /// Fails if the member has stopped, or the group was deleted or is served by other members.

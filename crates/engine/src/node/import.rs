@@ -1,8 +1,8 @@
-//! Creates one group in a running cluster from a backup.
+//! Creates or replaces one group in a running cluster, from a backup.
 //!
 //! The group starts with a single replica on this member, which installs the backup as a snapshot. The
 //! other replicas then get theirs in the usual way. It serves no client before that, so an import that
-//! is interrupted can simply be destroyed.
+//! is interrupted can simply be destroyed. A group that it replaces is untouched until the last step.
 
 use super::{Node, unreserved};
 use crate::effects::action::Action;
@@ -20,6 +20,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 use tokio::sync::oneshot;
 
+/// What an import does if its name is in use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfExists {
+    Refuse,
+    Replace,
+}
+
 impl<M> Node<M>
 where
     M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
@@ -27,27 +34,60 @@ where
     /// Creates the group `name` with the state that the backup `file` has for the group `saved_name`, and
     /// with that group's number of replicas. The other groups keep serving.
     ///
-    /// Fails with [`Error::GroupExists`] if the name is in use, so first [delete](Self::delete_group) a
-    /// group that is to be replaced. The call returns once the replicas have the state, or a majority if
-    /// members are down. If it fails or is interrupted, repeat it.
+    /// Fails with [`Error::GroupExists`] if the name is in use; [`replace_group`](Self::replace_group) is
+    /// for that. The call returns once the replicas have the state, or a majority if members are down. If
+    /// it fails or is interrupted, repeat it.
     pub async fn import_group(
         &self,
         name: &str,
         file: impl AsRef<Path>,
         saved_name: &str,
     ) -> Result<(), BackupError> {
+        self.import(name, file.as_ref(), saved_name, IfExists::Refuse).await
+    }
+
+    /// Like [`import_group`](Self::import_group), but the new group takes the place of any group `name`.
+    ///
+    /// The old group needs no quorum. It is deleted only once the new one has passed its checks and has
+    /// its replicas, so it stays as it is if the import fails. Until then it serves, and the commands that
+    /// it has applied since the file was saved are lost with it.
+    pub async fn replace_group(
+        &self,
+        name: &str,
+        file: impl AsRef<Path>,
+        saved_name: &str,
+    ) -> Result<(), BackupError> {
+        self.import(name, file.as_ref(), saved_name, IfExists::Replace).await
+    }
+
+    async fn import(
+        &self,
+        name: &str,
+        file: &Path,
+        saved_name: &str,
+        if_exists: IfExists,
+    ) -> Result<(), BackupError> {
         let failed = |error| BackupError::Import { group: name.to_string(), error };
         unreserved(name).map_err(failed)?;
-        let saved = self.open_saved(file.as_ref(), saved_name).await?;
+        let saved = self.open_saved(file, saved_name).await?;
         MachineType::of::<M>()
             .check(GroupId::ROOT, saved.version())
             .map_err(BackupError::Version)?;
 
-        let group = self.create_loading(name, &saved).await.map_err(failed)?;
+        self.check_importable(&saved).await.map_err(failed)?;
+        let old = self.group_to_replace(name, if_exists).map_err(failed)?;
+
+        let group = self.create_loading(name, old).await.map_err(failed)?;
         let replicas = saved.replicas();
         let imported = async {
             self.install(&group, saved).await?;
-            self.spread(&group, replicas).await.map_err(failed)
+            self.spread(&group, replicas).await.map_err(failed)?;
+
+            let serve = match old {
+                Some(old) => ClusterCommand::Place(PlaceCommand::Replace { old, new: group.id() }),
+                None => ClusterCommand::GroupLoaded { group: group.id() },
+            };
+            self.propose_cluster(serve).await.map_err(failed)
         };
 
         let result = imported.await;
@@ -79,12 +119,16 @@ where
         self.propose_cluster(ClusterCommand::DestroyGroup { group, only_in }).await
     }
 
-    /// Creates the group with one replica, on this member.
-    async fn create_loading(
-        &self,
-        name: &str,
-        saved: &SavedGroup,
-    ) -> Result<Group<M>, RequestError> {
+    /// Destroys what an unfinished import of this name has left.
+    pub(super) async fn cancel_import(&self, name: &str) -> Result<(), RequestError> {
+        let unfinished = self.root.member.cluster_state().catalogue.find_loading(name);
+        match unfinished {
+            Some(group) => self.destroy_loading(group).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn check_importable(&self, saved: &SavedGroup) -> Result<(), RequestError> {
         self.root.settle_new_cluster().await?;
         self.root.wait_for_cluster_version().await?;
         let active = self.root.read_indexed().await?.version();
@@ -92,27 +136,55 @@ where
             return Err(RequestError::VersionNotActive { needed: saved.version(), active });
         }
 
-        let cluster = self.root.member.cluster_state();
-        if cluster.version < ClusterVersion::V5 {
+        if self.root.member.cluster_state().version < ClusterVersion::V5 {
             return Err(RequestError::ImportRefused("the cluster's upgrade is not finalized"));
         }
-        match cluster.catalogue.find(name) {
-            Some(id) if cluster.catalogue.phase(id) == Phase::Loading => {
-                self.destroy_loading(id).await?
-            }
-            Some(_) => return Err(Error::GroupExists.into()),
-            None => {}
-        }
+        Ok(())
+    }
 
+    fn group_to_replace(
+        &self,
+        name: &str,
+        if_exists: IfExists,
+    ) -> Result<Option<GroupId>, RequestError> {
+        let cluster = self.root.member.cluster_state();
+        let is_loaded = |id: &GroupId| cluster.catalogue.phase(*id) != Phase::Loading;
+        let Some(old) = cluster.catalogue.find(name).filter(is_loaded) else { return Ok(None) };
+
+        if if_exists == IfExists::Refuse {
+            return Err(Error::GroupExists.into());
+        }
+        if cluster.version < ClusterVersion::V6 {
+            return Err(RequestError::ImportRefused(
+                "the cluster's upgrade is not finalized. Call `Node::finalize_upgrade` first, or \
+                 import the group under another name",
+            ));
+        }
+        Ok(Some(old))
+    }
+
+    /// Creates the group with one replica, on this member.
+    async fn create_loading(
+        &self,
+        name: &str,
+        old: Option<GroupId>,
+    ) -> Result<Group<M>, RequestError> {
+        self.cancel_import(name).await?;
+
+        let cluster = self.root.member.cluster_state();
         let away = cluster.members.keys().copied().filter(|id| *id != self.id()).collect();
         let load = Some(LoadId(self.root.shared().io.entropy.u64().max(1)));
-        let create =
-            PlaceCommand::Create { name: name.into(), quota_bytes: 0, load, copies: 1, away };
+        let create = match old {
+            Some(old) => PlaceCommand::CreateReplacement { old, load, away },
+            None => {
+                PlaceCommand::Create { name: name.into(), quota_bytes: 0, load, copies: 1, away }
+            }
+        };
         self.propose_cluster(ClusterCommand::Place(create)).await?;
 
         let cluster = self.root.member.cluster_state();
         let is_own = |id: &GroupId| cluster.catalogue.groups[id].load == load;
-        let id = cluster.catalogue.find(name).filter(is_own).ok_or(Error::GroupExists)?;
+        let id = cluster.catalogue.find_loading(name).filter(is_own).ok_or(Error::GroupExists)?;
         Ok(self.root.sibling(id, name))
     }
 
@@ -154,7 +226,7 @@ where
         installed.map_err(|cause| StorageError::application(cause).into())
     }
 
-    /// Gives the group `replicas` replicas, or one on every member if that is 0, and lets it serve.
+    /// Gives the group `replicas` replicas, or one on every member if that is 0.
     async fn spread(&self, group: &Group<M>, replicas: u64) -> Result<(), RequestError> {
         let voters = self.root.member.cluster_state().voters().count() as u64;
         let copies = replicas.min(voters);
@@ -166,7 +238,7 @@ where
         if copies > 0 {
             self.await_last_replicas(group, copies).await?;
         }
-        self.propose_cluster(ClusterCommand::GroupLoaded { group: group.id() }).await
+        Ok(())
     }
 
     /// Two voters of three survive no failure. The wait is limited, because no member may be able to take

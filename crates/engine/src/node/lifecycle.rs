@@ -9,6 +9,7 @@ use super::diverged::DivergedGroups;
 use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
 use super::{Config, ExitError, StartError};
+use crate::Context;
 use crate::boot::state_dir::STATE_DIR;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
@@ -41,6 +42,7 @@ pub(super) struct Handle {
     pub shared: Arc<Shared<NodeFrontend>>,
     pub uses_tls: bool,
     pub cluster_name: String,
+    pub context: Context,
     /// Where the application's own stores are, if it has any on a real disk.
     pub stores: Option<PathBuf>,
     pub heartbeat: Duration,
@@ -82,6 +84,7 @@ impl Handle {
             shared,
             uses_tls: config.tls.is_some(),
             cluster_name: config.cluster_name.clone(),
+            context: config.context.clone(),
             stores: None,
             heartbeat: config.heartbeat_interval,
             auto_finalize_upgrade: config.auto_finalize_upgrade,
@@ -239,14 +242,18 @@ async fn open(
     let nonzero = || io.entropy.u64().max(1);
     let core = CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero());
     let mut boot = BootConfig { wal, ..config.boot_config(machine_type, core, bootstrap) };
-    boot.extension.patience = patience;
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
     let diverged =
         DivergedGroups::load(&*io.disk, &config.data_dir).map_err(boot::BootError::from)?;
     let frontend = NodeFrontend::new(boot.extension.clock_offset_ms, diverged);
 
-    let mut engine = boot::boot(io.disk.clone(), boot)?;
+    // This must wait for every store, because the member then opens them all again.
+    let left_out = boot::left_out::retry(&io.disk, &boot)?;
+    boot.extension.patience = patience;
+
+    let mut engine = boot::boot_without(io.disk.clone(), boot, &left_out)?;
     engine.core.extension.set_diverged(frontend.diverged.all());
+    engine.core.extension.set_left_out(left_out.into_keys().collect());
     engine.core.handle(Action::SetLeaderPriority(config.leader_priority));
     engine.core.handle(Action::RetainLogs {
         ms: ms(config.log_retention),

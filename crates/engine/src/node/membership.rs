@@ -86,7 +86,7 @@ where
         let mut backoff = self.root.backoff();
         while self.unfinished_promotions().await?.contains_key(&id) {
             if !backoff.wait().await? {
-                return Err(Error::Timeout.into());
+                return Err(RequestError::Unanswered(Error::Timeout));
             }
         }
         Ok(())

@@ -160,7 +160,9 @@ where
     pub async fn groups(&self) -> Result<Vec<String>, RequestError> {
         self.root.barrier().await?;
         let state = self.root.member.cluster_state();
-        Ok(state.catalogue.groups.values().map(|entry| entry.keyspace.name.clone()).collect())
+        let listed = state.catalogue.groups.iter();
+        let listed = listed.filter(|(id, _)| !state.catalogue.is_replacement(**id));
+        Ok(listed.map(|(_, entry)| entry.keyspace.name.clone()).collect())
     }
 
     /// Returns the members that serve the group with this name. The list is linearizable.
@@ -171,9 +173,13 @@ where
 
     /// Deletes a group and its data on every member. This cannot be undone. Requests through
     /// existing handles to the group then fail with [`Error::GroupNotFound`], even if a new group
-    /// is created with the same name.
+    /// is created with the same name. To return to a saved state, call
+    /// [`replace_group`](Self::replace_group) instead.
     pub async fn delete_group(&self, name: &str) -> Result<(), RequestError> {
         let group = self.find_group(unreserved(name)?).await?;
+        if self.root.member.cluster_state().catalogue.phase(group) != Phase::Loading {
+            self.cancel_import(name).await?;
+        }
         self.propose_cluster(ClusterCommand::DestroyGroup { group, only_in: None }).await
     }
 
@@ -200,8 +206,9 @@ where
         self.root.member.exited().await
     }
 
-    /// Like [`stopped`](Self::stopped), but also stops the member if the state machine of a named group
-    /// returns an error or panics. A program that is to keep serving its other groups calls `stopped`.
+    /// Like [`stopped`](Self::stopped), but **turns the isolation of groups off**: it stops the whole
+    /// member if the state machine of any named group returns an error or panics. Most programs should
+    /// await `stopped`, which lets the other groups keep serving.
     pub async fn exited(&self) -> Result<(), ExitError> {
         let shared = self.root.shared();
         biased_select! {

@@ -130,7 +130,9 @@ impl ClusterCommand {
             self,
             ClusterCommand::CreateGroup { .. }
                 | ClusterCommand::CreateToLoad { .. }
-                | ClusterCommand::Place(PlaceCommand::Create { .. })
+                | ClusterCommand::Place(
+                    PlaceCommand::Create { .. } | PlaceCommand::CreateReplacement { .. }
+                )
         )
     }
 

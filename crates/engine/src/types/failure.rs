@@ -30,9 +30,16 @@ pub(crate) enum FailureKind {
     Hang,
     /// Nothing, but the member asks its peers for a snapshot.
     Discarded,
+    /// Nothing. The group has no quorum, because a new cluster was forced without it (`boot::left_out`).
+    LeftOut,
 }
 
 impl FailureKind {
+    /// Returns whether the replica can resume while its member runs, without a further call.
+    pub fn may_end(self) -> bool {
+        !matches!(self, FailureKind::Error | FailureKind::LeftOut)
+    }
+
     pub fn is_reopened(self) -> bool {
         matches!(self, FailureKind::Open | FailureKind::Opening)
     }

@@ -80,8 +80,8 @@ impl Limits {
 /// The settings of a named group, as replicated in the root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// The group's name (see `is_group_name`). It never changes, and is unique among existing
-    /// groups.
+    /// The group's name (see `is_group_name`). It never changes. Apart from an unfinished replacement, it is
+    /// unique among existing groups.
     pub name: String,
     /// Maximum bytes that the group may use in each member's store. 0 means that the group has no
     /// quota of its own, and only the member's quota applies.

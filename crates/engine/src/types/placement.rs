@@ -225,6 +225,23 @@ pub enum PlaceCommand {
         /// The new weight.
         weight: u16,
     },
+    /// Creates a group with one replica and the name of another, in `Phase::Loading`. The name refers to
+    /// the other group until `Replace`.
+    CreateReplacement {
+        /// The group that is to be replaced.
+        old: GroupId,
+        /// Identifies the import.
+        load: Option<LoadId>,
+        /// Members that get no replica.
+        away: Members,
+    },
+    /// Destroys a group, and lets its loaded replacement serve. It does both or neither.
+    Replace {
+        /// The group to destroy.
+        old: GroupId,
+        /// The group from `CreateReplacement`.
+        new: GroupId,
+    },
 }
 
 /// The progress of a move, as reported by the group's leader.

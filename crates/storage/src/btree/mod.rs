@@ -123,6 +123,8 @@ mod catalogue;
 mod checkpoint;
 mod checkpoint_tree;
 mod cold;
+#[doc(hidden)]
+pub mod content_hash;
 mod copies;
 mod copies_file;
 mod cursor;

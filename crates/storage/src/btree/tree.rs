@@ -9,7 +9,7 @@ use super::page::PAGE_BYTES;
 use super::store::Store;
 use super::trail::Trail;
 use super::view::View;
-use super::{delete, inline, insert, pack, relocate, spill};
+use super::{content_hash, delete, inline, insert, pack, relocate, spill};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ pub struct Tree {
     /// Pages that a bulk loader or `spill` wrote, and that are not yet part of a checkpoint.
     loose: Vec<Arc<LoosePages>>,
     trail: Trail,
+    /// By how much the hash of the content has changed, if `hash_changes` has asked for that.
+    hash_change: Option<u64>,
 }
 
 impl Store {
@@ -70,7 +72,7 @@ impl Tree {
         root: Root,
         loose: Vec<Arc<LoosePages>>,
     ) -> Tree {
-        Tree { store, group, kind, root, loose, trail: Trail::default() }
+        Tree { store, group, kind, root, loose, trail: Trail::default(), hash_change: None }
     }
 
     /// Returns the group that the tree belongs to.
@@ -142,8 +144,10 @@ impl Tree {
     ) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
         let pager = self.store.pager();
+        let mode = if self.hash_change.is_some() { ValueMode::Copy } else { mode };
         let old = insert::put(pager, &mut self.root, key, value, live, &self.trail, mode)?;
         self.record_growth(before);
+        self.record_hash_change(key, old.as_ref(), Some((value, live)));
         Ok(old)
     }
 
@@ -152,7 +156,30 @@ impl Tree {
         let before = self.root.pages;
         let old = delete::remove(self.store.pager(), &mut self.root, key)?;
         self.record_growth(before);
+        self.record_hash_change(key, old.as_ref(), None);
         Ok(old)
+    }
+
+    /// Starts or stops following how `put` and `remove` change the hash of the tree's content.
+    #[doc(hidden)]
+    pub fn hash_changes(&mut self, is_on: bool) {
+        self.hash_change = is_on.then_some(0);
+    }
+
+    /// Returns what must be added to that hash for the changes since the last call.
+    #[doc(hidden)]
+    pub fn take_hash_change(&mut self) -> u64 {
+        self.hash_change.as_mut().map_or(0, std::mem::take)
+    }
+
+    #[inline]
+    fn record_hash_change(&mut self, key: &[u8], old: Option<&Item>, new: Option<(&[u8], bool)>) {
+        let Some(change) = &mut self.hash_change else { return };
+        let hash = |value, live| content_hash::of_entry(self.kind, key, value, live);
+
+        let removed = old.map_or(0, |item| hash(&item.value, item.live));
+        let added = new.map_or(0, |(value, live)| hash(value, live));
+        *change = change.wrapping_add(added).wrapping_sub(removed);
     }
 
     /// Merges leaves that removals since the last checkpoint have left partly empty, within the key

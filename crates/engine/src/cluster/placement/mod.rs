@@ -121,11 +121,16 @@ impl ClusterState {
                 Ok(Err(Error::BadReplicaCount))
             }
             PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
-                let homes = Planner::new(self, &away, &Members::new()).first_homes(copies);
-                let placement = Placement { copies, natives: homes.clone(), ..settled_on(homes) };
+                let placement = self.first_placement(copies, &away);
                 let made = self.create_group(tree, name, quota_bytes, load, Some(placement))?;
                 Ok(made.map(ClusterReply::Group))
             }
+            PlaceCommand::CreateReplacement { old, load, away } => {
+                let made =
+                    self.create_replacement(tree, old, load, self.first_placement(1, &away))?;
+                Ok(made.map(ClusterReply::Group))
+            }
+            PlaceCommand::Replace { old, new } => self.replace_group(tree, old, new),
             PlaceCommand::Want { group, copies, pins } => {
                 if !pins.is_subset(&staying) {
                     return Ok(Err(Error::MemberNotFound));
@@ -184,6 +189,11 @@ impl ClusterState {
         }
     }
 
+    fn first_placement(&self, copies: u64, away: &Members) -> Placement {
+        let homes = Planner::new(self, away, &Members::new()).first_homes(copies);
+        Placement { copies, natives: homes.clone(), ..settled_on(homes) }
+    }
+
     /// Returns whether the group is being imported, and has only ever had the replica that began that.
     fn may_spread(&self, group: GroupId) -> bool {
         let is_unmoved = |it: &Placement| it.moves == 0 && it.holders.len() == 1;
@@ -240,8 +250,10 @@ impl ClusterState {
         let placed: Vec<GroupId> = self.catalogue.placements().map(|(group, _)| group).collect();
         for group in placed {
             let alone = |placement: &mut Placement| {
-                *placement =
-                    Placement { copies: placement.copies, ..settled_on(Members::from([member])) };
+                let only = Members::from([member]);
+                // A replica that has failed may be in no checkpoint yet, and still starts as it was born.
+                let natives = &placement.natives & &only;
+                *placement = Placement { copies: placement.copies, natives, ..settled_on(only) };
             };
             let done = if has(group) {
                 self.change_placement(tree, group, alone)?.map(drop)

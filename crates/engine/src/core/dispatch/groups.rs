@@ -268,7 +268,8 @@ impl<M: StateMachine> Core<M> {
         if !self.publication.take_promotion_turn(&self.facts) || self.is_leaving() {
             return;
         }
-        if self.group_ids().all(|group| self.state(group).applied > LogIndex::ZERO) {
+        let is_filled = |group| self.state(group).applied > LogIndex::ZERO;
+        if self.group_ids().all(|group| is_filled(group) || self.extension.is_left_out(group)) {
             self.begin_change(None, &MembershipChange::Promote { id: self.facts.node() });
         }
     }

@@ -9,6 +9,7 @@ use crate::core::group_state::GroupState;
 use crate::core::membership::votes_in;
 use crate::core::target_conf::wanted_conf;
 use crate::core::{Core, Group, reads};
+use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
 use crate::repair::{RepairStatus, ScrubConfig};
 use crate::types::{AlarmKind, GroupId, HardState, Incarnation, LogIndex, NodeId};
@@ -242,7 +243,7 @@ impl<M: StateMachine> Core<M> {
         voters.retain(|id| self.facts.incarnation_of(*id).is_some());
 
         let mut unfinished = BTreeMap::new();
-        for group in self.groups_on_all_members() {
+        for group in self.groups_on_all_members().filter(|it| !self.extension.is_left_out(*it)) {
             let conf =
                 self.groups.peek(group, |entry| entry.state.conf.clone()).unwrap_or_default();
             let missing = voters.extract_if(.., |id| !votes_in(&conf, *id, self.facts.node()));

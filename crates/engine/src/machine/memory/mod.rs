@@ -1,5 +1,6 @@
 //! State machines whose state fits in memory.
 
+mod hash;
 mod image;
 
 use crate::machine::backing::Backing;
@@ -17,9 +18,9 @@ pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A replicated state that lives in memory. Run it as [`InMemory<T>`].
 ///
-/// A new group starts with `Default::default()`. The engine calls [`save`](Self::save) about once
-/// a second while commands arrive. A state of more than 256 KiB is saved again only when the commands
-/// since its last save amount to a quarter of its size.
+/// A new group starts with `Default::default()`. While commands arrive, the engine calls
+/// [`save`](Self::save) about twice a second: for a checkpoint, and to compare the replicas. It does both
+/// less often for a large state.
 ///
 /// The items for versions, time and sessions are those of [`StateMachine`].
 pub trait MemoryMachine: Default + Send + Sync + 'static {
@@ -44,10 +45,12 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
     /// I/O, and no dependence on the order of a hash map.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
-    /// Serializes the whole state, for checkpoints and for snapshots sent to other members.
+    /// Serializes the whole state, for checkpoints, snapshots and the comparison of the replicas. That
+    /// comparison is most exact if this returns the result of one call of [`encode`].
     fn save(&self) -> Vec<u8>;
 
-    /// Restores the state from the output of `save`. An error stops the member.
+    /// Restores the state from the output of `save`. An error stops the replica, or the member if that is of
+    /// the default group.
     fn load(bytes: &[u8]) -> Result<Self, LoadError>;
 
     /// Returns whether `command` only removes data. When a member has reached its quota or its disk
@@ -90,8 +93,7 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
         None
     }
 
-    /// See [`StateMachine::state_hash`]. It is called after each batch of commands, so keep a running
-    /// hash instead of hashing the whole state.
+    /// See [`StateMachine::state_hash`]. By default, the engine hashes what `save` returns.
     fn state_hash(&self) -> u64 {
         0
     }
@@ -103,7 +105,9 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
 ///
 /// Panics if the value's `Serialize` implementation fails, or needs a self-describing format.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("the value can be serialized with postcard")
+    let bytes = postcard::to_allocvec(value).expect("the value can be serialized with postcard");
+    hash::note_encoding(value, &bytes);
+    bytes
 }
 
 /// Deserializes the output of [`encode`], for [`MemoryMachine::load`].
@@ -312,6 +316,10 @@ impl<T: MemoryMachine> Backing for InMemory<T> {
 
     fn has_constant_view(&self) -> bool {
         true
+    }
+
+    fn hash_saved(&self) -> Option<(u64, u64)> {
+        Some(hash::of_saved(|| self.state.read(|state| state.save_as(self.version))))
     }
 
     fn allow_journal(&mut self) {

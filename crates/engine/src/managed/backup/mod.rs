@@ -3,6 +3,7 @@
 //! A backup holds a Raft snapshot of each group, and the list of all groups. It holds no membership,
 //! because a restore creates a new cluster.
 
+mod check;
 mod format;
 mod restore;
 mod save;
@@ -28,6 +29,14 @@ pub enum BackupError {
         group: String,
         /// Why it could not be read.
         error: super::RequestError,
+    },
+    /// A group's saved state could not be restored, or was not the same afterwards. No file was replaced.
+    #[error("cannot back up group {group:?}, because a trial restore of it has failed: {cause}")]
+    Unrestorable {
+        /// The group's name.
+        group: String,
+        /// What has gone wrong, such as a `snapshot` that omits data.
+        cause: String,
     },
     /// The cluster could not create a group from a backup.
     #[error("cannot import group {group:?}: {error}")]

@@ -229,7 +229,7 @@ fn build(
 }
 
 /// Loads one group's items, and opens its state machine.
-fn load(
+pub(super) fn load(
     store: &Store,
     opener: &dyn Opener<Managed>,
     replica: Replica<'_>,

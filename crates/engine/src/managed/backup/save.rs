@@ -1,5 +1,7 @@
 //! Writes a backup, one pinned group at a time.
 
+use super::BackupError;
+use super::check::restore_on_trial;
 use super::format::{Frame, Frames, Manifest, Position};
 use crate::apply::Applier;
 use crate::apply::known_trees::SERVICES_TREE;
@@ -9,9 +11,9 @@ use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::io::Disk;
 use crate::managed::header::Header;
-use crate::managed::{MachineType, Managed};
+use crate::managed::{MachineType, Managed, Settings, engine_hash};
 use crate::types::version::ClusterVersion;
-use crate::types::{ClusterId, GroupId, Phase, StorageError, limits};
+use crate::types::{ClusterId, GroupId, NodeId, Phase, StorageError, limits};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -45,7 +47,7 @@ pub(crate) fn saved_groups(
     root.catalogue.groups.iter().filter(|(id, _)| root.catalogue.phase(**id) != Phase::Loading)
 }
 
-/// A backup that is being written. It appears under its name only when it is complete.
+/// A backup that is being written. It appears under its name only when it is complete and proved.
 #[derive(Debug)]
 pub struct BackupWriter {
     disk: Arc<dyn Disk>,
@@ -53,6 +55,7 @@ pub struct BackupWriter {
     /// The file's name until it is complete.
     temporary: Option<PathBuf>,
     frames: Frames,
+    cluster_name: String,
 }
 
 impl BackupWriter {
@@ -72,8 +75,9 @@ impl BackupWriter {
 
         let temporary = path.with_added_extension(format!("{nonce:016x}.partial"));
         let frames = Frames::create(&*disk, &temporary, root.version)?;
+        let (path, temporary) = (path.into(), Some(temporary));
         let mut writer =
-            BackupWriter { disk, path: path.into(), temporary: Some(temporary), frames };
+            BackupWriter { disk, path, temporary, frames, cluster_name: cluster_name.into() };
 
         let groups = saved_groups(root).map(|(group, listed)| {
             let replicas = listed.placement.as_ref().map_or(0, |placement| placement.copies);
@@ -101,9 +105,13 @@ impl BackupWriter {
         let mut cursor = None;
         let mut is_last = false;
         while !is_last {
-            let items;
+            let mut items;
             (items, is_last) = read_chunk(&pin, cursor.as_ref(), limits::SNAPSHOT_CHUNK_BYTES)?;
             cursor = items.last().map(|item| (item.kind, item.key.clone()));
+
+            // Earlier releases can restore the file, and would not keep the engine's hash up to date.
+            let has_services = !machine_type.own_trees.contains(&SERVICES_TREE);
+            items.retain(|item| !(has_services && engine_hash::is_row(item)));
             self.frames.write(&Frame::Items(items))?;
         }
         drop(pin);
@@ -120,14 +128,22 @@ impl BackupWriter {
         }
     }
 
-    /// Makes the backup durable, and replaces any file of its name.
-    pub fn finish(mut self) -> Result<(), StorageError> {
+    /// Makes the backup durable, and checks that the member `node` can restore it. Only then does it replace
+    /// any file of its name.
+    pub fn finish(mut self, node: NodeId, settings: &Settings) -> Result<(), BackupError> {
         self.frames.write(&Frame::End)?;
         self.frames.file.sync_data()?;
+        restore_on_trial(
+            &self.disk,
+            self.frames.file.path(),
+            &self.cluster_name,
+            (node, settings),
+        )?;
+
         self.disk.rename(self.frames.file.path(), &self.path)?;
         self.temporary = None;
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        self.disk.sync_dir(dir.unwrap_or(Path::new(".")))
+        Ok(self.disk.sync_dir(dir.unwrap_or(Path::new(".")))?)
     }
 }
 

@@ -11,10 +11,6 @@ use crate::managed::Managed;
 use crate::types::{GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
 
-/// The interval between two questions to the leader. All carry the same index, so a late answer
-/// counts.
-const ASK_INTERVAL_MS: u64 = 500;
-
 /// For each replica that differs, the index at which that was first seen.
 pub type Diverged = BTreeMap<GroupId, LogIndex>;
 
@@ -65,7 +61,11 @@ pub(super) fn tick(core: &mut Core<Managed>) {
     if core.now_ms() < core.extension.divergence.ask_at_ms {
         return;
     }
-    core.extension.divergence.ask_at_ms = core.now_ms() + ASK_INTERVAL_MS;
+
+    // The questions must keep the group awake, because its leader forgets the hashes when it quiesces. All
+    // carry the same index, so a late answer counts.
+    let idle_ms = u64::from(core.config().quiescence.after_ticks) * core.config().tick_ms;
+    core.extension.divergence.ask_at_ms = core.now_ms() + idle_ms / 2;
     for (group, since) in core.extension.divergence.groups.clone() {
         let leader = leader_of(core, group);
         if !leader.is_none() {

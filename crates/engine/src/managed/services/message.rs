@@ -18,6 +18,8 @@ pub(super) enum Message {
     Compared(GroupId, LogIndex, bool),
     /// Asks the leader whether the sender's replica has matched a majority since the index.
     AskCompared(GroupId, LogIndex),
+    /// The sender has forced the cluster without this group.
+    LeftOut(GroupId),
 }
 
 impl Message {
@@ -34,6 +36,7 @@ impl Message {
             Message::AskCompared(group, index) => {
                 (6, RequestId { origin: index.0, seq: group.0 }, 0)
             }
+            Message::LeftOut(group) => (7, RequestId { origin: 0, seq: group.0 }, 0),
         };
         let mut out = BytesMut::from(&[EXTENSION_TAGS[0], kind][..]);
         put_request(&mut out, id);
@@ -62,6 +65,7 @@ impl Message {
             }
             (true, 5) => Some(Message::Compared(GroupId(id.seq), LogIndex(id.origin), value != 0)),
             (true, 6) => Some(Message::AskCompared(GroupId(id.seq), LogIndex(id.origin))),
+            (true, 7) => Some(Message::LeftOut(GroupId(id.seq))),
             _ => None,
         }
     }

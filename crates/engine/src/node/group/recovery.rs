@@ -61,7 +61,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Replaces the core's error with the replica's failure, if that has caused it.
-    pub(super) fn explain(&self, error: Error) -> RequestError {
+    pub(super) fn blame_failure(&self, error: Error) -> RequestError {
         let is_outcome_unknown = match error {
             Error::Timeout => true,
             Error::Damaged => false,

@@ -113,7 +113,7 @@ impl<M: StateMachine> Commands<M> {
                 }
                 // The core has yet to learn of the applied index, or is repairing the entry.
                 AnswerOf::Entries { .. } if backoff.wait().await? => {}
-                AnswerOf::Entries { .. } => return Err(Error::Timeout.into()),
+                AnswerOf::Entries { .. } => return Err(RequestError::Unanswered(Error::Timeout)),
                 other => unreachable!("a read of the log was answered with {other:?}"),
             }
         };

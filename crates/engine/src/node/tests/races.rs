@@ -60,6 +60,9 @@ impl StoreMachine for Sum {
         Ok(())
     }
     fn view(&self) {}
+    fn state_hash(&self) -> u64 {
+        0
+    }
     fn snapshot(&mut self) -> Result<Records, StoreError> {
         Ok(Box::new([Ok(crate::encode(&self.total()))].into_iter()))
     }
