@@ -161,7 +161,8 @@ fn migrating_from_etcd_and_back_loses_nothing() {
     run(&utl, &backup);
     server.terminate();
     let to = format!("--data-dir={}", at("second"));
-    run(&utl, &["snapshot", "restore", &at("backup"), &to, &identity[0], &identity[1]]);
+    let restore = ["snapshot", "restore", &at("backup"), "--bump-revision=0"];
+    run(&utl, &[&restore[..], &[&to, &identity[0], &identity[1]]].concat());
     start(&mut server, &server_binary(), "second");
     let into = resume(since);
 

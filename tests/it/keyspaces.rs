@@ -613,7 +613,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
 
     late.send_sigterm();
     late.exits_within(Duration::from_secs(30)).expect("it ends");
-    ok(member, &["keyspace", "restore", "b", &file, "--from=a"]);
+    ok(member, &["keyspace", "restore", "b", &file, "--from=a", "--bump-revision=0"]);
     ok(member, &["keyspace", "clone", "a", "c", "--rev=6", "--bump-revision=1000"]);
     late.start();
     Wait::seconds(30).every_ms(0).until("the member catches up", || {

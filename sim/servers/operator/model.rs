@@ -236,6 +236,23 @@ pub struct History {
 }
 
 impl History {
+    /// Records the revisions to which a recovery has skipped, from the first read after it.
+    pub fn note_skips(&mut self, step: &str, observed: &[Observed]) -> Checked {
+        for Observed { name, revision, rows, .. } in observed {
+            let mut keyspaces = self.keyspaces.iter_mut();
+            let Some(keyspace) = keyspaces.rfind(|it| it.name == *name) else { continue };
+            keyspace.used.check_next(step, name, *revision)?;
+
+            // Every write puts this key. `check_state` reports a state that the keyspace never had.
+            let last_write = rows.iter().find(|row| row.0 == COUNT).map_or(1, |row| row.2);
+            let writes = keyspace.writes_at(last_write);
+            if *revision > keyspace.revision_after(writes) {
+                keyspace.skips.push((writes, *revision));
+            }
+        }
+        Ok(())
+    }
+
     pub fn overlaps(&self, window: Window) -> bool {
         self.began_us <= window.to_us && self.ended_us.is_none_or(|ended| ended >= window.from_us)
     }

@@ -1,6 +1,5 @@
 //! Checks that no revision has two contents across a recovery.
 
-use super::model::{COUNT, History, Observed};
 use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
 use bytes::Bytes;
@@ -27,7 +26,7 @@ impl UsedRevisions {
     }
 
     /// Checks a keyspace that serves at `revision` after a recovery, before it gets a write.
-    fn check_next(&self, step: &str, name: &str, revision: i64) -> Checked {
+    pub fn check_next(&self, step: &str, name: &str, revision: i64) -> Checked {
         let dropped = lock(&self.0).get(&(revision + 1)).cloned();
         ensure!(
             dropped.is_none(),
@@ -35,25 +34,6 @@ impl UsedRevisions {
             "after {step}, {name} serves at revision {revision}, although the next one was \
              acknowledged for a write that is now lost"
         );
-        Ok(())
-    }
-}
-
-impl History {
-    /// Records the revisions to which a recovery has skipped, from the first read after it.
-    pub fn note_skips(&mut self, step: &str, observed: &[Observed]) -> Checked {
-        for Observed { name, revision, rows, .. } in observed {
-            let mut keyspaces = self.keyspaces.iter_mut();
-            let Some(keyspace) = keyspaces.rfind(|it| it.name == *name) else { continue };
-            keyspace.used.check_next(step, name, *revision)?;
-
-            // Every write puts this key. `check_state` reports a state that the keyspace never had.
-            let last_write = rows.iter().find(|row| row.0 == COUNT).map_or(1, |row| row.2);
-            let writes = keyspace.writes_at(last_write);
-            if *revision > keyspace.revision_after(writes) {
-                keyspace.skips.push((writes, *revision));
-            }
-        }
         Ok(())
     }
 }

@@ -108,6 +108,7 @@ fn restores_whole(commit: &str, source: &str) {
         "restore",
         &fixture.path(source).display().to_string(),
         &format!("--data-dir={}", member.data_dir.display()),
+        "--bump-revision=0",
         "--name=m1",
         "--initial-cluster=m1=http://127.3.90.1:2380",
         "--initial-advertise-peer-urls=http://127.3.90.1:2380",

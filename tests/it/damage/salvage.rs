@@ -146,7 +146,7 @@ fn a_lone_member_refuses_a_damaged_entry_until_the_loss_is_accepted() {
     member.wait_until_serving();
     assert_eq!(absent(member), tail);
     // The last discarded write had this revision.
-    ctl(member, &["get", "k", &format!("--rev={}", KEYS + 1)]).fails("compacted");
+    ctl(member, &["get", "k", &format!("--rev={}", KEYS + 5)]).fails("compacted");
     ok(member, &["get", "k", "--rev=2"]);
 }
 

@@ -102,7 +102,7 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     assert!(names.flatten().all(|entry| !entry.file_name().to_string_lossy().contains("spool")));
 
     let mut new = Cluster::prepare("whole-again", 3, &[]);
-    let restored = restore(&new, &file, &[]);
+    let restored = restore(&new, &file, &["--bump-revision=0"]);
     assert!(restored.stderr.contains("keyspace \"far\": revision 42"), "{restored:?}");
     assert!(restored.stderr.contains("(as of 20"), "{restored:?}");
     start(&mut new);
