@@ -12,6 +12,7 @@ mod entry;
 pub mod http_endpoints;
 mod http_options;
 mod peer_port;
+mod provisional;
 mod response;
 mod routes;
 mod rpc;

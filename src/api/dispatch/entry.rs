@@ -1,6 +1,7 @@
 //! The first steps of every request, whatever its port and protocol: whether a browser may send it,
 //! and which keyspace or member it is for.
 
+use super::provisional::Provisional;
 use super::routes::Location;
 use super::{Front, ResponseFuture, peer_port, web_pages};
 use crate::api::connection::server::{ConnectionInfo, Serves};
@@ -10,37 +11,12 @@ use bytes::Bytes;
 use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use std::future::ready;
 use std::sync::Arc;
-use tonic::Status;
 use tonic::codegen::http::{self, StatusCode, header};
 use tonic::codegen::{Body, StdError};
 
 /// With this header, the console asks its own member to pass a request on to the member that has this
 /// client URL. The other members refuse a page whose address they do not know, such as a port forward.
 const MEMBER_HEADER: &str = "quorate-member";
-
-/// Marks a request whose keyspace was selected before this member had caught up. Its host name or
-/// certificate may turn out to be another tenant's.
-#[derive(Clone)]
-pub(super) struct Provisional {
-    default_keyspace: Front,
-    selectors: Arc<Selectors>,
-    selected: Option<String>,
-}
-
-impl Provisional {
-    /// Fails if `request` is marked, and would now go to another keyspace, or be refused.
-    pub fn confirm<B>(request: &http::Request<B>) -> Result<(), Status> {
-        let Some(mark) = request.extensions().get::<Provisional>() else { return Ok(()) };
-        if mark.default_keyspace.0.select(&mark.selectors)? == mark.selected {
-            return Ok(());
-        }
-
-        Err(Status::unavailable(
-            "quorate: this member has only now learnt which keyspace the request is for; send the \
-             request again",
-        ))
-    }
-}
 
 impl Front {
     /// Handles a request that a client has sent to this member.

@@ -6,7 +6,7 @@ use crate::api::admission::metrics_access;
 use crate::api::connection::port_kinds;
 use crate::api::connection::server::Serves;
 use crate::api::console;
-use crate::api::dispatch::entry::Provisional;
+use crate::api::dispatch::provisional::Provisional;
 use crate::api::dispatch::{Front, web_pages};
 use crate::api::gateway;
 use crate::api::health_checks;

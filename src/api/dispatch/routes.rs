@@ -1,6 +1,6 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
-use super::entry::Provisional;
+use super::provisional::Provisional;
 use super::response::{CountedBody, ResponseFuture};
 use super::setup::Setup;
 use super::stream_end::{Ending, either, end_on, end_with_right, ending_with};

@@ -1,6 +1,6 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
-use super::entry::Provisional;
+use super::provisional::Provisional;
 use super::response::{Call, ResponseFuture};
 use super::stream_end::{either, end_on, ending_with};
 use super::{Front, Services};

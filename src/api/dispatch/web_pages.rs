@@ -6,7 +6,7 @@
 
 use super::http_options::HttpOptions;
 use crate::api::routing::known_hosts::{KnownHosts, normalize};
-use std::net::IpAddr;
+use core::net::IpAddr;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::uri::{Authority, Scheme};

@@ -15,11 +15,11 @@
 use super::known_hosts::{KnownHosts, first_label, normalize};
 use super::naming::Naming;
 use crate::api::connection::server::ConnectionInfo;
+use core::net::Ipv4Addr;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_etcd_api::grpc::headers;
 use quorate_kv::types::GroupId;
 use quorate_kv::types::keyspace::is_keyspace_name;
-use std::net::Ipv4Addr;
 use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Request, header};

@@ -23,6 +23,7 @@ mod disabled;
 pub mod net;
 #[cfg(feature = "tls")]
 mod open_connections;
+mod peekable;
 mod port;
 #[cfg(feature = "tls")]
 mod secure;

@@ -1,7 +1,7 @@
 //! An established TLS connection, which carries no more bytes once its permit is withdrawn.
 
 use super::open_connections::Permit;
-use super::stream::Peekable;
+use super::peekable::Peekable;
 use crate::io::sockets::Socket;
 use std::io;
 use std::pin::Pin;
