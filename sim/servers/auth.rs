@@ -83,8 +83,12 @@ pub async fn change(client: &Client, session: &Session, keyspace: &Keyspace) {
             grant(client, keyspace, kind, "cold/", "cold0").await;
         }
     }
-    // Auth requests are not in the history. This write is, so the checker requires every later
-    // read to see the change.
+    write_after_change(session, keyspace).await;
+}
+
+/// Auth requests are not in the history. This write is, so the checker requires every later read to see
+/// the change.
+pub async fn write_after_change(session: &Session, keyspace: &Keyspace) {
     let put = PutRequest { key: "auth-changed".into(), ..PutRequest::default() };
     session.call_until_served(keyspace, Call::Write(Command::Put(put))).await;
 }
@@ -106,7 +110,7 @@ async fn grant(
 }
 
 /// Repeats a request as root until it succeeds, and returns the machine that answered.
-async fn send<F: Future<Output = Result<(), Status>>>(
+pub async fn send<F: Future<Output = Result<(), Status>>>(
     client: &Client,
     keyspace: &Keyspace,
     what: &str,

@@ -5,13 +5,13 @@
 //! the export under a new name, and directs the workload there. The reference model follows each
 //! step, so the clients and watchers check the restored keys and history as they check any others.
 
-use super::auth;
 use super::export::{Export, encode};
 use super::plan::replicas;
 use super::retry::Client;
 use super::rpc::Channel;
 use super::session::Session;
 use super::world::{Keyspace, World};
+use super::{auth, revocations};
 use crate::checkers::call::Call;
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
@@ -65,9 +65,12 @@ pub async fn run(world: Arc<World>) -> Checked {
         match steps[admin.client.draw(steps.len() as u64) as usize] {
             Fault::MoveGroup => admin.move_replicas(&keyspace).await,
             Fault::GroupClone => keyspace = admin.switch_to_clone(&keyspace).await?,
+            _ if has_auth && admin.client.draw(2) == 0 => {
+                revocations::revoke(&admin.client, &admin.session, &keyspace).await?;
+            }
             _ if has_auth => auth::change(&admin.client, &admin.session, &keyspace).await,
             _ => {
-                auth::enable(&admin.client, &keyspace).await;
+                revocations::enable_auth(&admin.client, &admin.session, &keyspace).await?;
                 has_auth = true;
             }
         }

@@ -52,6 +52,7 @@ mod plan;
 mod process;
 mod process_io;
 mod retry;
+mod revocations;
 mod rpc;
 mod run_state;
 mod select;
@@ -113,6 +114,7 @@ pub fn self_check() {
     unknown_peer::self_check();
     tenants::self_check();
     keyspaces::self_check();
+    revocations::self_check();
     locks::self_check();
     leaderless::self_check();
     lease_holders::self_check();

@@ -21,6 +21,8 @@ quorate_dst::rules! {
     "wrong-permission": "a member permits exactly the requests that its applied auth state allows",
     "read-without-right": "a key-value pair is never returned to a user who may not read the key",
     "token-undead": "a token is invalid once its user is deleted, the user's password changes, or auth is disabled",
+    "event-without-right": "a watch receives no event that was written after its right has ended",
+    "right-ended-early": "a change of users or roles that leaves a watch's right alone does not end that watch",
     "wrong-kind": "the type of a response matches the type of its request",
     "wrong-alarm": "no request is rejected because of an alarm that was never raised",
     "refused-for-space": "a request that adds no data is rejected for lack of space only if the disk is full",
