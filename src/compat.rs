@@ -759,8 +759,20 @@ mod services {
     delegate!(pb::maintenance_server::Maintenance, maintenance::MaintenanceService);
     delegate!(pb::cluster_server::Cluster, cluster::ClusterService, naming);
     delegate!(quorate::members_server::Members, cluster::ClusterService, naming);
-    delegate!(quorate::keyspaces_server::Keyspaces, keyspaces::KeyspacesService, naming, relay);
-    delegate!(quorate::migration_server::Migration, keyspaces::KeyspacesService, naming, relay);
+    delegate!(
+        quorate::keyspaces_server::Keyspaces,
+        keyspaces::KeyspacesService,
+        naming,
+        relay,
+        options
+    );
+    delegate!(
+        quorate::migration_server::Migration,
+        keyspaces::KeyspacesService,
+        naming,
+        relay,
+        options
+    );
     delegate!(v3electionpb::election_server::Election, election::ElectionService);
     delegate!(v3lockpb::lock_server::Lock, lock::LockService);
 }

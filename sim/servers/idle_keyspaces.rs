@@ -30,7 +30,8 @@ pub async fn create(world: Arc<World>) {
         world.recorder.fired(Fault::ManyGroups);
         let name = &name;
         let create = |channel: Channel| async move {
-            let create = KeyspaceCreateRequest { name: name.clone(), ..Default::default() };
+            let create =
+                KeyspaceCreateRequest { name: name.clone(), open: true, ..Default::default() };
             KeyspacesClient::new(channel.clone()).create(create).await?;
             let put =
                 PutRequest { key: KEY.into(), value: name.clone().into(), ..Default::default() };

@@ -11,7 +11,7 @@ use super::retry::Client;
 use super::rpc::Channel;
 use super::session::Session;
 use super::world::{Keyspace, World};
-use super::{auth, revocations};
+use super::{auth, closed_keyspaces, revocations};
 use crate::checkers::call::Call;
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::Model;
@@ -65,6 +65,9 @@ pub async fn run(world: Arc<World>) -> Checked {
         match steps[admin.client.draw(steps.len() as u64) as usize] {
             Fault::MoveGroup => admin.move_replicas(&keyspace).await,
             Fault::GroupClone => keyspace = admin.switch_to_clone(&keyspace).await?,
+            _ if has_auth && admin.client.draw(4) == 0 => {
+                closed_keyspaces::create(&admin.client).await?
+            }
             _ if has_auth && admin.client.draw(2) == 0 => {
                 revocations::revoke(&admin.client, &admin.session, &keyspace).await?;
             }
@@ -88,7 +91,14 @@ pub async fn create(
     load_id: Option<u64>,
 ) -> (Keyspace, u64) {
     let (to_load, load_id) = (load_id.is_some(), load_id.unwrap_or(0));
-    let request = &own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
+    let request = &own::KeyspaceCreateRequest {
+        name,
+        to_load,
+        load_id,
+        copies,
+        open: !to_load,
+        ..Default::default()
+    };
     let world = &client.world;
     let create = |channel| async move {
         let created = KeyspacesClient::new(channel).create(request.clone()).await?;
@@ -136,7 +146,13 @@ impl Administrator {
         ensure!(clone.group > source.group, "clone-content", "{clone:?} reuses a cluster ID");
         lock(&world.checker).add_group(clone.group, restored)?;
         for piece in encode(chunks) {
-            let request = &own::KeyspaceLoadRequest { name: clone.name.clone(), cluster_id, piece };
+            let request = &own::KeyspaceLoadRequest {
+                name: clone.name.clone(),
+                cluster_id,
+                piece,
+                open: true,
+                ..Default::default()
+            };
             let load =
                 |channel| async { KeyspacesClient::new(channel).load(request.clone()).await };
             self.client.retry_anywhere("load", load).await;

@@ -20,6 +20,7 @@ mod checker;
 mod clean_stop;
 mod clients;
 mod clock;
+mod closed_keyspaces;
 mod connections;
 mod copies;
 mod damage;
@@ -114,6 +115,7 @@ pub fn self_check() {
     unknown_peer::self_check();
     tenants::self_check();
     keyspaces::self_check();
+    closed_keyspaces::self_check();
     revocations::self_check();
     locks::self_check();
     leaderless::self_check();

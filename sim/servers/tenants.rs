@@ -147,7 +147,14 @@ impl Tenant {
     async fn create(&self, to_load: bool) -> own::Keyspace {
         self.world.recorder.fired(Fault::CreateGroup);
         let (name, copies, load_id) = (self.name.clone(), self.copies, self.revision() as u64);
-        let create = own::KeyspaceCreateRequest { name, to_load, load_id, copies, quota_bytes: 0 };
+        let create = own::KeyspaceCreateRequest {
+            name,
+            to_load,
+            load_id,
+            copies,
+            open: !to_load,
+            ..Default::default()
+        };
         let send = |channel| -> BoxFuture<_, Status> {
             let create = create.clone();
             Box::pin(async { KeyspacesClient::new(channel).create(create).await })
@@ -333,7 +340,13 @@ impl Tenant {
         self.check_listed(own::KeyspacePhase::Loading).await?;
         for piece in encode(export.chunks(until, 0, 1 + self.draw(8) as usize)) {
             self.check_read_refused("a read while it was partly loaded", None).await?;
-            let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
+            let load = own::KeyspaceLoadRequest {
+                name: name.clone(),
+                cluster_id,
+                piece,
+                open: true,
+                ..Default::default()
+            };
             // Sometimes send a chunk twice, as a client would after losing the response.
             for _ in 0..1 + self.draw(4) / 3 {
                 self.retry("is loaded", |channel| {

@@ -93,6 +93,7 @@ pub(crate) async fn check(
     request: pb::MigrationStartRequest,
 ) -> Result<(Arc<Access>, pb::MigrationCheckResponse), Status> {
     let has_all_keyspaces = request.all_keyspaces;
+    let must_stay_closed = !request.open && target.unwrap_or(root).auth_enabled();
     let access = Arc::new(access_of(request)?);
     if !reaches_version(root, ClusterVersion::V3).await {
         return Err(refuse(
@@ -159,7 +160,9 @@ pub(crate) async fn check(
 
     if current.is_none() {
         check_alarms(link, None).await?;
-        check_auth(target, link).await?;
+    }
+    if current.is_none() && must_stay_closed {
+        check_auth(link).await?;
     }
     if !has_all_keyspaces {
         check_login(target, link).await?;
@@ -370,14 +373,11 @@ pub(super) async fn check_alarms(link: &Link, migration: Option<&Migration>) -> 
 }
 
 /// The keyspace gets the source's users, which must not open it to everyone unnoticed.
-async fn check_auth(target: Option<&NodeHandle>, link: &Link) -> Result<(), Status> {
-    if !target.is_some_and(NodeHandle::auth_enabled) {
-        return Ok(());
-    }
+async fn check_auth(link: &Link) -> Result<(), Status> {
     match link.keyspace.has_auth(link.source.timeout).await {
         Ok(false) => Err(refuse(
-            "the keyspace has authentication enabled and the source has not, so following would \
-             disable it. Enable it in the source, disable it here, or name a new keyspace",
+            "this cluster has authentication enabled and the source has not, so following would \
+             open the keyspace to every client. Enable it in the source, or pass --open",
         )),
         // A slow answer may be a "no".
         Err(status) if status.code() == Code::DeadlineExceeded => {

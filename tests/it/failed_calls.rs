@@ -318,12 +318,12 @@ async fn a_forwarded_call_reports_its_own_deadline() {
 }
 
 #[test]
-fn a_failed_creation_says_that_the_keyspace_may_be_unprotected() {
+fn a_failed_creation_says_that_the_keyspace_may_exist() {
     let mut cluster = Cluster::start("unprotected", 2, &[]);
     cluster.members[1].kill();
 
     let endpoint = format!("--endpoints={}", cluster.members[0].client());
     let create = [&endpoint, "--command-timeout=200ms", "keyspace", "create", "a", "--enable-auth"];
     let error = tool("quoratectl", &create).stderr;
-    assert!(error.contains("keyspace a may exist without authentication"), "{error}");
+    assert!(error.contains("keyspace a may exist with a password that was not printed"), "{error}");
 }

@@ -32,7 +32,7 @@ impl Service<Request<Body>> for ClientChannel {
             request.headers_mut().insert("token", token.clone());
         }
         if let Some(keyspace) = &self.keyspace {
-            request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
+            request.headers_mut().entry(KEYSPACE_HEADER).or_insert_with(|| keyspace.clone());
         }
         let is_range = request.uri().path().ends_with("KV/Range");
         let answer = self.channel.call(request);

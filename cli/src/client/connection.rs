@@ -17,6 +17,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::quorate::KeyspaceListRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::routing::keyspace_selection::AS_ROOT_OF;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_engine::io::sockets;
 use quorate_engine::io::sockets::SocketAddress;
@@ -119,7 +120,8 @@ pub struct Connection {
     pub auth_jwt_token: Option<Secret>,
     /// Keyspace to use. Without this flag, the command uses the keyspace that the server maps to
     /// the endpoint's host name or port. If the server has no such mapping, the command uses the
-    /// default keyspace
+    /// default keyspace. With root@NAME, an administrator of the default keyspace acts as the root
+    /// user of keyspace NAME
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }
@@ -337,7 +339,11 @@ impl Connection {
         }
         let Some((name, password)) = self.user_and_password() else { return Ok(client_channel) };
         let request = pb::AuthenticateRequest { name, password };
-        match AuthClient::new(client_channel.clone()).authenticate(request).await {
+
+        // An administrator who acts as the root user of a named keyspace is a user of the default one.
+        let mut own_keyspace = client_channel.clone();
+        own_keyspace.keyspace.take_if(|name| name.as_bytes().starts_with(AS_ROOT_OF.as_bytes()));
+        match AuthClient::new(own_keyspace).authenticate(request).await {
             Ok(response) => token(&response.into_inner().token),
             // The cluster has auth disabled, so continue without a token.
             Err(status) if status.message().contains("authentication is not enabled") => {

@@ -1,5 +1,9 @@
 //! Reads a password from the terminal, or as a line of standard input if that is a pipe or a file.
 
+use bytes::Bytes;
+use quorate::api::admission::password::hash_on_this_thread;
+use quorate::api::admission::tokens::AuthOptions;
+use ring::rand::SystemRandom;
 use std::io::{self, IsTerminal as _, Write as _};
 
 /// Whether the command needs standard input for data, such as a value, and not only for a password.
@@ -29,4 +33,20 @@ pub fn ask(prompt: &str, input: Input) -> io::Result<String> {
     // etcdctl prints its prompt even when the password is piped in, and scripts expect that line.
     writeln!(io::stdout(), "{prompt}")?;
     Ok(line.trim_end_matches(['\r', '\n']).to_string())
+}
+
+/// Returns a new password of 128 random bits.
+pub fn generate() -> Result<String, String> {
+    Ok(format!("{:032x}", u128::from_be_bytes(random_bytes()?)))
+}
+
+/// Returns the hash with which a member would store `password`.
+pub fn hash(password: &str) -> Result<Bytes, String> {
+    let hash = hash_on_this_thread(password, AuthOptions::default().bcrypt_cost, random_bytes()?);
+    hash.map_err(|status| status.message().to_string())
+}
+
+fn random_bytes() -> Result<[u8; 16], String> {
+    let random = ring::rand::generate(&SystemRandom::new());
+    Ok(random.map_err(|_| "cannot generate a password")?.expose())
 }

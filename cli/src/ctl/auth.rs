@@ -150,8 +150,17 @@ impl Auth {
                 say!("Authentication Disabled");
             }
             Auth::Enable => {
+                // Afterwards, this connection may no longer list the keyspaces.
+                let open = super::keyspaces::credentials::open_keyspaces(ctl.member().await?).await;
                 enable(&mut client).await?;
                 say!("Authentication Enabled");
+
+                for name in open {
+                    eprintln!(
+                        "Warning: keyspace {name} stays open to every client. To close it, run `user \
+                         add root` and then `auth enable`, both with --keyspace={name}"
+                    );
+                }
             }
         }
         Ok(())
@@ -159,7 +168,7 @@ impl Auth {
 }
 
 /// Enables authentication. If the root user lacks the root role, grants that role first.
-pub async fn enable(client: &mut AuthClient<ClientChannel>) -> CommandResult {
+async fn enable(client: &mut AuthClient<ClientChannel>) -> CommandResult {
     let enabled = client.auth_enable(pb::AuthEnableRequest {}).await;
     if let Err(status) = enabled {
         if !status.message().contains("root user does not have root role") {

@@ -1,6 +1,7 @@
 //! The `salvage` and `discard-damaged-entries` commands, for damage that no peer can repair.
 
 use super::snapshot::write_image;
+use crate::client::password;
 use crate::common::terminal::one_line;
 use crate::{Exit, with_suffix};
 use clap::Args;
@@ -94,9 +95,13 @@ impl Salvage {
     ) -> Result<Exit, Box<dyn Error>> {
         let at_damaged_entry =
             if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
-        let salvaged = salvage_all(disk, paths, at_damaged_entry)?;
+        let mut salvaged = salvage_all(disk, paths, at_damaged_entry)?;
+        let root_password = password::generate()?;
+        salvaged.set_root_password(&password::hash(&root_password)?)?;
+
         let (image, origins) = Image::newest_of(&salvaged.sources)?;
         let missing = salvaged.missing(&origins);
+        let has_new_password = missing.iter().any(|missing| missing.is_of_default_users());
         let mut missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
         missing.extend(image.missing().iter().map(|missing_keyspace| {
             format!("keyspace {}: everything; {}", missing_keyspace.name, missing_keyspace.reason)
@@ -113,7 +118,11 @@ impl Salvage {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
             return Ok(Exit::print(out));
         }
-        let out = missing.iter().map(|line| format!("missing: {}\n", one_line(line))).collect();
+        let mut out: String =
+            missing.iter().map(|line| format!("missing: {}\n", one_line(line))).collect();
+        if has_new_password {
+            out += &format!("new password of root in the default keyspace: {root_password}\n");
+        }
         let err = format!(
             "Error: {} was saved and can be restored, but it is incomplete: see the lines that \
              start with \"missing:\"\n",

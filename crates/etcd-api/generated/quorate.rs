@@ -160,6 +160,13 @@ pub struct KeyspaceCreateRequest {
     /// count later.
     #[prost(uint64, tag = "4")]
     pub copies: u64,
+    /// Leave auth disabled in the new keyspace, although the default keyspace has it. Any client can then use the keyspace.
+    #[prost(bool, tag = "6")]
+    pub open: bool,
+    /// Enable auth in the new keyspace, with this password for its user `root`. If a keyspace gets auth without a password,
+    /// the default keyspace's root can set one later.
+    #[prost(string, tag = "7")]
+    pub root_password: ::prost::alloc::string::String,
 }
 impl ::prost::Name for KeyspaceCreateRequest {
     const NAME: &'static str = "KeyspaceCreateRequest";
@@ -350,6 +357,12 @@ pub struct KeyspaceLoadRequest {
     /// One chunk of the snapshot, in the internal encoding that `quorate ctl keyspace restore` produces (`crates/kv/src/codec/load.rs`).
     #[prost(bytes = "bytes", tag = "3")]
     pub piece: ::prost::bytes::Bytes,
+    /// As in `Create`. Used only with the last chunk, and only if the snapshot has auth disabled.
+    #[prost(bool, tag = "4")]
+    pub open: bool,
+    /// As in `Create`. Used only with the last chunk, and only if the snapshot has auth disabled.
+    #[prost(string, tag = "5")]
+    pub root_password: ::prost::alloc::string::String,
 }
 impl ::prost::Name for KeyspaceLoadRequest {
     const NAME: &'static str = "KeyspaceLoadRequest";
@@ -775,6 +788,10 @@ pub struct MigrationStartRequest {
     /// Do not verify the source's certificate.
     #[prost(bool, tag = "10")]
     pub skip_tls_verify: bool,
+    /// Follow a source without auth, although the keyspace has auth enabled, or is new and the default keyspace has.
+    /// Any client can then use the keyspace.
+    #[prost(bool, tag = "11")]
+    pub open: bool,
 }
 impl ::prost::Name for MigrationStartRequest {
     const NAME: &'static str = "MigrationStartRequest";

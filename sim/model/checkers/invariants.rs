@@ -32,6 +32,7 @@ quorate_dst::rules! {
     "tenant-content": "a tenant's reads and watches return exactly what it wrote; a clone has those writes up to the cloned revision",
     "clone-content": "a restored or cloned keyspace has its source's keys, history, leases and users, and a new cluster ID",
     "tenant-admitted": "a keyspace serves no reads while it is partly loaded, and rejects a missing token or a token of another keyspace",
+    "tenant-open": "a keyspace that is created with auth serves no anonymous client at any time, and admits root with its password",
     "tenant-limit": "a keyspace cannot exceed its limits on keys, leases, watchers or bytes, and those limits do not affect other keyspaces",
     "tenant-share": "a keyspace's request and byte rate limits are enforced without delaying other keyspaces, keepalives or authentication",
     "answered-twice": "each log entry is acknowledged to at most one call",

@@ -115,6 +115,7 @@ impl Operator {
             name: name.to_string(),
             quota_bytes: keyspace.quota_bytes,
             copies: keyspace.replicas,
+            open: true,
             ..Default::default()
         };
         let request = &request;

@@ -11,13 +11,25 @@ const PASSWORD_BYTES_MAX: usize = 72;
 
 /// Hashes a password with a random salt, and returns the hash in bcrypt's text format.
 pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Bytes, Status> {
+    hash_with_salt(node, password, cost, node.random_bytes()).await
+}
+
+pub(crate) async fn hash_with_salt(
+    node: &NodeHandle,
+    password: String,
+    cost: u32,
+    salt: [u8; 16],
+) -> Result<Bytes, Status> {
     if password.len() > PASSWORD_BYTES_MAX {
         // Use the same error message as Go's bcrypt library, which etcd uses.
         return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
     }
-    let salt: [u8; 16] = node.random_bytes();
-    let work = move || bcrypt::hash_with_salt(password, cost, salt);
-    match node.compute("password", work).await? {
+    node.compute("password", move || hash_on_this_thread(&password, cost, salt)).await?
+}
+
+/// Like `hash`, for a tool that runs without a member.
+pub fn hash_on_this_thread(password: &str, cost: u32, salt: [u8; 16]) -> Result<Bytes, Status> {
+    match bcrypt::hash_with_salt(password, cost, salt) {
         Ok(parts) => Ok(Bytes::from(parts.format_for_version(bcrypt::Version::TwoA))),
         Err(error) => Err(Status::internal(format!("the password cannot be hashed: {error}"))),
     }

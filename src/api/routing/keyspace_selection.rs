@@ -24,6 +24,7 @@ use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Request, header};
 
+pub use quorate_etcd_api::follower::connection::AS_ROOT_OF;
 pub use quorate_etcd_api::{KEYSPACE_HEADER, LEFT_OUT_HEADER, MISSING_HEADER};
 
 /// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.

@@ -56,7 +56,7 @@ fn all_keyspaces_are_restored_as_of_one_time() {
         up one
         ctl user add root:pw; ctl user grant-role root root; ctl auth enable
         root="--user root:pw"
-        for name in shop idle gone again; do ctl $root keyspace create $name --quota 50MB; done
+        for name in shop idle gone again; do ctl $root keyspace create $name --quota 50MB --open; done
         ctl $root keyspace limit shop --keys 77 --watchers 1
         shop="--keyspace shop --user root:other"
         ctl --keyspace shop user add root:other; ctl --keyspace shop user grant-role root root
@@ -71,7 +71,7 @@ fn all_keyspaces_are_restored_as_of_one_time() {
         ctl $shop put k late; ctl $shop user add ann:pw
         ctl --keyspace idle put last word; ctl $root keyspace suspend idle
         ctl $root keyspace delete gone --now; ctl $root keyspace delete again --now
-        ctl $root keyspace create again; ctl --keyspace again put second 2
+        ctl $root keyspace create again --open; ctl --keyspace again put second 2
         ids() { ctl $root keyspace list -w json | grep -io '"cluster_id":[0-9]*'; }
         unfollow; once $root; quorate utl backup verify kept; before=$(ids); down
 

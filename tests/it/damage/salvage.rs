@@ -192,3 +192,28 @@ fn several_directories_fill_each_others_gaps() {
     foreign.members[0].terminate();
     utl(&foreign.members[0], &["salvage", &file, &second]).fails("different clusters");
 }
+
+#[test]
+fn a_keyspace_whose_users_are_lost_is_closed() {
+    let mut cluster = filled("salvage-users", 1);
+    let member = &mut cluster.members[0];
+    ok(member, &["keyspace", "create", "team"]);
+    for keyspace in ["--keyspace=default", "--keyspace=team"] {
+        ok(member, &[keyspace, "user", "add", "<lost user>:pw"]);
+    }
+    stop_with_two_checkpoints(member);
+    assert!(flip_in(&store(member), "<lost user>") > 1);
+
+    let (output, restored) = salvaged(member, &[]);
+    let new = &restored.members[0];
+    for keyspace in ["--keyspace=default", "--keyspace=team"] {
+        ctl(new, &[keyspace, "get", &key(5)]).fails("user name is empty");
+    }
+
+    let password =
+        output.stdout.split_once("root in the default keyspace: ").expect("a password").1;
+    let root = format!("--user=root:{}", password.trim());
+    assert!(ok(new, &[&root, "get", &key(5)]).contains(&key(5)));
+    ctl(new, &[&root, "--keyspace=team", "get", "k"]).fails("authentication failed");
+    ok(new, &[&root, "--keyspace=root@team", "auth", "disable"]);
+}

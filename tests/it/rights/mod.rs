@@ -1,5 +1,6 @@
 //! Takes rights away from clients that hold tokens and open streams.
 
+mod new_keyspaces;
 mod streams;
 mod tokens;
 

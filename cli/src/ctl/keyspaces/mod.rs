@@ -1,28 +1,25 @@
 //! The `keyspace` commands, which have no equivalent in etcdctl.
 
 pub(super) mod blockers;
+pub(super) mod credentials;
 pub mod health;
 mod placement;
 mod restore;
 mod tables;
 
-use super::connection::{ClientChannel, Connection};
+use super::connection::ClientChannel;
 use super::output::{Printer, Renderings};
-use super::{BAD_CONNECTION, CommandResult, Ctl, Failure, auth, snapshot};
-use crate::client::is_timeout;
+use super::{BAD_CONNECTION, CommandResult, Ctl, Failure, snapshot};
+use crate::client::{is_timeout, password};
 use crate::output_file::Destination;
 use clap::Subcommand;
-use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::etcdserverpb::MemberListRequest;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::api::proto::etcdserverpb::{AuthStatusRequest, AuthUserAddRequest, MemberListRequest};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::KeyspacePhase as Phase;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::kv::types::ApiError;
-use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
-use ring::rand::{SecureRandom as _, SystemRandom};
-use std::collections::BTreeSet;
 use tonic::Code;
 
 #[derive(Subcommand)]
@@ -41,9 +38,14 @@ pub enum Keyspace {
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace. Creates a root user with a generated
-        /// password, and prints the credentials as environment variables
+        /// password, and prints the credentials as environment variables. This is the default if
+        /// the default keyspace has authentication
         #[arg(long = "enable-auth", alias = "owner")]
         owner: bool,
+        /// Leave authentication disabled in the new keyspace, although the default keyspace has it. Any
+        /// client can then use the keyspace
+        #[arg(long, conflicts_with = "owner")]
+        open: bool,
     },
     /// List the named keyspaces and their health; works without a quorum
     List {
@@ -202,36 +204,15 @@ impl Keyspace {
         };
         match self {
             Keyspace::Places(places) => places.run(ctl, client).await,
-            Keyspace::Create { name, quota, copies, owner } => {
-                if *owner && let Some(phase) = phase_of(ctl, name).await {
-                    if phase == Phase::Deleted {
-                        return Err(awaits_deletion(name));
-                    }
-                    return Err(format!(
-                        "keyspace {name} already exists: --enable-auth applies only to a new \
-                         keyspace. To enable authentication in it, run `user add root` and then \
-                         `auth enable`, both with --keyspace={name}"
-                    )
-                    .into());
-                }
+            Keyspace::Create { name, quota, copies, owner, open } => {
                 let request = pb::KeyspaceCreateRequest {
                     name: name.clone(),
                     quota_bytes: *quota,
                     copies: *copies,
+                    open: *open,
                     ..Default::default()
                 };
-                let created = match client.create(request).await {
-                    Ok(reply) => reply.into_inner(),
-                    Err(status) if *owner && is_timeout(&status) => {
-                        return Err(left_unprotected(name, status.into()));
-                    }
-                    Err(status) => return Err(explain(ctl, name, *copies, status.into()).await),
-                };
-                if *owner {
-                    enable_auth_with_root(ctl, name).await
-                } else {
-                    print_keyspace(ctl, &created)
-                }
+                create(ctl, client, request, *owner).await
             }
             Keyspace::List { name } => {
                 match health::status(&mut client, name.as_deref().unwrap_or_default()).await {
@@ -385,81 +366,41 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
     Err(failure)
 }
 
-/// Returns the error for a `create --enable-auth` that has failed after it may have created the keyspace.
-fn left_unprotected(name: &str, failure: Failure) -> Failure {
-    let text = format!(
-        "{}: keyspace {name} may exist without authentication, or with a password that was not \
-         printed. Run `keyspace delete {name} --now`, and create it again",
-        failure.text
-    );
-    Failure::new(failure.code, text)
-}
-
-/// Creates the root user of a new keyspace and enables authentication. Returns the keyspace's own
-/// client URLs.
-async fn protect(ctl: &Ctl, name: &str, password: &str) -> Result<BTreeSet<String>, Failure> {
-    let connection = Connection {
-        keyspace: Some(name.to_string()),
-        user: None,
-        password: None,
-        auth_jwt_token: None,
-        ..ctl.connection.clone()
-    };
-    let channel =
-        if ctl.is_long { connection.any_stream().await? } else { connection.any().await? };
-
-    let list =
-        ClusterClient::new(channel.clone()).member_list(MemberListRequest::default()).await?;
-    let endpoints = list.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
-
-    let mut users = AuthClient::new(channel);
-    let root = AuthUserAddRequest {
-        name: ROOT.to_string(),
-        password: password.to_string(),
-        ..AuthUserAddRequest::default()
-    };
-    users.user_add(root).await?;
-    auth::enable(&mut users).await?;
-    Ok(endpoints.collect())
-}
-
-/// Protects a new keyspace with a random password, and prints the credentials as environment variables.
-async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
-    let mut random = [0; 16];
-    SystemRandom::new()
-        .fill(&mut random)
-        .map_err(|_| left_unprotected(name, "cannot generate a password".to_string().into()))?;
-    let password = format!("{:032x}", u128::from_be_bytes(random));
-
-    let protected = protect(ctl, name, &password).await;
-    let endpoints = protected.map_err(|failure| left_unprotected(name, failure))?;
-
-    crate::output_file::make_output_private();
-    say!("QUORATE_KEYSPACE={name}");
-    match endpoints.is_empty() {
-        // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the
-        // cluster's usual endpoints would mislead: through them, an etcd client would reach the
-        // default keyspace instead of this one.
-        true => say!(
-            "# This keyspace has no client URLs of its own (see the server flag \
-             --keyspace-domain). To connect, set the environment variables printed here, and run \
-             quorate ctl with the cluster's usual --endpoints"
-        ),
-        false => {
-            let words: Vec<String> = endpoints.iter().map(quorate::shell::word).collect();
-            say!("ETCDCTL_ENDPOINTS={}", words.join(","));
+async fn create(
+    ctl: &Ctl,
+    mut client: KeyspacesClient<ClientChannel>,
+    mut request: pb::KeyspaceCreateRequest,
+    enables_auth: bool,
+) -> CommandResult {
+    let name = &request.name.clone();
+    let is_closed = enables_auth || !request.open && credentials::cluster_has_auth(ctl).await?;
+    if is_closed {
+        match phase_of(ctl, name).await {
+            None => request.root_password = password::generate()?,
+            Some(Phase::Deleted) => return Err(awaits_deletion(name)),
+            Some(_) if enables_auth => {
+                return Err(format!(
+                    "keyspace {name} already exists: --enable-auth applies only to a new \
+                     keyspace. To enable authentication in it, run `user add root` and then \
+                     `auth enable`, both with --keyspace={name}"
+                )
+                .into());
+            }
+            Some(_) => eprintln!("Keyspace {name} already exists, and keeps its users"),
         }
     }
-    say!("ETCDCTL_USER={ROOT}");
-    say!("ETCDCTL_PASSWORD={password}");
-    let status = AuthClient::new(ctl.member().await?).auth_status(AuthStatusRequest {}).await;
-    if status.is_ok_and(|status| !status.get_ref().enabled) {
-        eprintln!(
-            "Warning: authentication is disabled in the default keyspace, so any client that \
-             connects to it can export and delete keyspace {name}"
-        );
+
+    let sets_password = !request.root_password.is_empty();
+    match client.create(request.clone()).await {
+        Ok(_) if sets_password => credentials::print(ctl, name, &request.root_password).await,
+        Ok(created) => print_keyspace(ctl, created.get_ref()),
+        Err(status)
+            if sets_password && (is_timeout(&status) || status.code() == Code::Unavailable) =>
+        {
+            Err(credentials::password_not_printed(name, status.into()))
+        }
+        Err(status) => Err(explain(ctl, name, request.copies, status.into()).await),
     }
-    Ok(())
 }
 
 async fn change(

@@ -4,8 +4,9 @@
 mod settings;
 
 use super::super::{CommandResult, Ctl, Failure, INTERRUPTED, interrupted, snapshot};
-use super::{bytes, explain, print_keyspace};
+use super::{bytes, credentials, explain, print_keyspace};
 use crate::client::connection::RETRY_DELAY;
+use crate::client::password;
 use crate::common::progress::Progress;
 use crate::utl::backup::{StateFlags, describe};
 use crate::utl::backup_location::{Purpose, is_location};
@@ -17,6 +18,7 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
 use quorate::backup::{self, ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
 use quorate::continuous::{self, Target};
+use quorate::kv::auth::AuthState;
 use quorate::kv::codec::load::encode_chunk;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::load::LoadChunk;
@@ -54,6 +56,10 @@ pub struct NewKeyspace {
     /// count of the source keyspace
     #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
+    /// If the source has authentication disabled, leave it so. Otherwise the new keyspace gets
+    /// authentication if the default keyspace has it, and root's credentials are printed
+    #[arg(long)]
+    open: bool,
 }
 
 /// The arguments of `keyspace restore` that select the backup, and the keyspace and state in it.
@@ -260,8 +266,24 @@ impl NewKeyspace {
             to_load: true,
             load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
             copies,
+            ..Default::default()
         };
         let skipper = ChunkSkipper::new(cluster_version(ctl).await?, self.bump_revision.is_none());
+
+        settings.open = self.open;
+        if !self.open && credentials::cluster_has_auth(ctl).await? {
+            settings.root_password = password::generate()?;
+        }
+        let mut source_has_auth = false;
+        let chunks = &mut || {
+            let chunk = chunks()?;
+            if let Some(LoadChunk { end: Some(end), .. }) = &chunk {
+                source_has_auth =
+                    AuthState::load(end.users.clone()).is_ok_and(|it| it.is_enabled());
+            }
+            Ok(chunk)
+        };
+
         let mut client = KeyspacesClient::new(ctl.member().await?);
         let created = match client.create(create).await {
             Ok(reply) => reply.into_inner(),
@@ -282,7 +304,10 @@ impl NewKeyspace {
             loaded = load(ctl, created.clone(), chunks, skipper, &settings) => loaded,
         };
         match loaded {
-            Ok(keyspace) => print_keyspace(ctl, &keyspace),
+            Ok(keyspace) if source_has_auth || settings.root_password.is_empty() => {
+                print_keyspace(ctl, &keyspace)
+            }
+            Ok(_) => credentials::print(ctl, &self.name, &settings.root_password).await,
             Err(mut failure) => {
                 if failure.text.ends_with("database space exceeded") {
                     failure.text += "; the restored data exceeds one of these limits: the \
@@ -333,7 +358,13 @@ async fn load(
         let mut bytes = BytesMut::new();
         encode_chunk(&chunk, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;
-        let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
+        let request = pb::KeyspaceLoadRequest {
+            name,
+            cluster_id,
+            piece: bytes.freeze(),
+            open: settings.open,
+            root_password: settings.root_password.clone(),
+        };
         let until = Instant::now() + ctl.connection.scaled(CHUNK_RETRY_TIMEOUT);
         keyspace = loop {
             let attempt = async {

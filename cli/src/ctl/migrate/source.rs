@@ -39,6 +39,10 @@ pub struct Source {
     /// Do not verify the source's certificate (insecure: allows man-in-the-middle attacks)
     #[arg(long)]
     source_insecure_skip_tls_verify: bool,
+    /// Follow a source without authentication although this cluster has it. Any client can then use the
+    /// keyspace
+    #[arg(long)]
+    open: bool,
 }
 
 fn read(path: &Option<PathBuf>) -> Result<Bytes, Failure> {
@@ -76,6 +80,7 @@ impl Source {
             certificate: read(&self.source_cert)?,
             key: read(&self.source_key)?,
             skip_tls_verify: self.source_insecure_skip_tls_verify,
+            open: self.open,
         })
     }
 }

@@ -50,6 +50,11 @@ pub enum Missing {
 }
 
 impl Missing {
+    /// Returns whether this is the loss of the default keyspace's users.
+    pub fn is_of_default_users(&self) -> bool {
+        matches!(self, Missing::Data(name, Loss::Auth) if name == DEFAULT_KEYSPACE)
+    }
+
     /// Returns a rough measure of the loss, for choosing between two salvaged replicas.
     fn weight(&self) -> u64 {
         match self {
@@ -109,6 +114,17 @@ pub struct Salvaged {
 }
 
 impl Salvaged {
+    /// Gives root a password in each source whose default keyspace has lost its users. That root can
+    /// then set the passwords in the named keyspaces.
+    pub fn set_root_password(&mut self, hash: &bytes::Bytes) -> Result<(), StorageError> {
+        for (source, losses) in self.sources.iter_mut().zip(&self.losses) {
+            if losses.iter().any(|(_, missing)| missing.is_of_default_users()) {
+                source.close(GroupId::ROOT, Some(hash.clone()))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns what is missing if each group is taken from the source with the index in `origins`.
     pub fn missing(&self, origins: &BTreeMap<GroupId, usize>) -> Vec<Missing> {
         let mut missing = self.unusable_wals.clone();
@@ -164,6 +180,11 @@ pub fn salvage_all(
         source.set_timestamp_from(disk, store, wal_dir);
         replay(&wals, &mut source, at_damaged_entry, &mut missing)?;
         for (group, loss) in losses {
+            // This follows the replay, in which auth would refuse the writes of the lost users.
+            if loss == Loss::Auth {
+                source.close(group, None)?;
+            }
+
             // Do not report damaged data as missing if the replayed entries have deleted the
             // keyspace, or have written a new version of the lost key.
             let Some(view) = source.view(group) else { continue };

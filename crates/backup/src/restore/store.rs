@@ -213,6 +213,17 @@ impl StoreSource {
         self.applier.apply(group, entries).map(drop)
     }
 
+    /// See `Keyspace::close`.
+    pub fn close(
+        &mut self,
+        group: GroupId,
+        root_password_hash: Option<bytes::Bytes>,
+    ) -> Result<(), StorageError> {
+        self.applier
+            .machine_mut(group)
+            .map_or(Ok(()), |keyspace| keyspace.close(root_password_hash))
+    }
+
     pub(super) fn warn(&mut self, warning: &str) {
         self.warnings.push(warning.into());
     }

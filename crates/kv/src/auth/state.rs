@@ -336,7 +336,7 @@ impl AuthState {
         self.roles.entry(ROOT.to_owned()).or_default();
         self.insert_user(ROOT.to_owned(), root);
         self.enabled = true;
-        self.revision += 1;
+        self.revision = self.revision.saturating_add(1);
         self
     }
 

@@ -106,6 +106,15 @@ fn check_command(
 }
 
 impl Keyspace {
+    /// Enables auth in a keyspace that no member runs. See `AuthState::closed`.
+    pub fn close(&mut self, root_password_hash: Option<Bytes>) -> Result<(), StorageError> {
+        self.auth = Arc::new(AuthState::clone(&self.auth).closed(root_password_hash));
+        for (row, value) in self.auth.rows() {
+            self.meta.put(&auth_row_key(&row), value, true)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn permits(
         &self,
         caller: Option<&Caller>,

@@ -49,7 +49,7 @@ pub enum Loss {
     Leases(u64),
     /// This lease's TTL is lost, so the lease is recreated with the given TTL in seconds.
     LeaseTtl(LeaseId, i64),
-    /// All users and roles are lost, so authentication is disabled.
+    /// All users and roles are lost. The caller must `close` the keyspace once it has replayed the log.
     Auth,
 }
 
@@ -78,7 +78,10 @@ impl std::fmt::Display for Loss {
             Loss::LeaseTtl(id, seconds) => {
                 write!(f, "the TTL of lease {:x}, which is now {seconds} s", id.0)
             }
-            Loss::Auth => write!(f, "any users and roles; authentication is DISABLED"),
+            Loss::Auth => write!(
+                f,
+                "any users and roles; authentication is enabled, and root has a new password"
+            ),
         }
     }
 }

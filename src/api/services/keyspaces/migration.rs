@@ -1,6 +1,7 @@
 //! The Migration service. It finds the keyspace's leader, where `crate::migration` does the work.
 
 use super::KeyspacesService;
+use super::closing::on_behalf_of;
 use crate::api::routing::forwarding::RelayChannel;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::common::{header, unexpected};
@@ -116,8 +117,9 @@ impl Migration for KeyspacesService<KeyspaceAccess> {
     async fn start(&self, request: Request<pb::MigrationStartRequest>) -> Answer {
         if self.check_new(request.get_ref()).await?.is_some() {
             let name = request.get_ref().keyspace.clone();
-            self.create(Request::new(pb::KeyspaceCreateRequest { name, ..Default::default() }))
-                .await?;
+            // If the keyspace is closed, it stays so until it has its source's users.
+            let create = pb::KeyspaceCreateRequest { name, ..Default::default() };
+            self.create(on_behalf_of(&request, create)).await?;
         }
         let node = leader!(self.start(request));
         node.read_barrier_in_any_phase().await?;

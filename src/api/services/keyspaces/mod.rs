@@ -2,6 +2,7 @@
 //! service.
 
 mod backup_feed;
+mod closing;
 pub mod health;
 mod migration;
 mod placement;
@@ -10,6 +11,7 @@ mod status;
 use super::snapshot;
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::stream_rights::{Right, StreamRight};
+use crate::api::admission::tokens::AuthOptions;
 use crate::api::relay_channels::Relay;
 use crate::api::routing::naming::Naming;
 use crate::api::services::access::KeyspaceAccess;
@@ -41,6 +43,7 @@ pub struct KeyspacesService<N = NodeHandle> {
     pub node: N,
     pub naming: Arc<Naming>,
     pub relay: Arc<Relay>,
+    pub options: Arc<AuthOptions>,
 }
 
 impl KeyspacesService<KeyspaceAccess> {
@@ -175,7 +178,7 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
         &self,
         request: Request<pb::KeyspaceCreateRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies } =
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies, .. } =
             request.get_ref().clone();
 
         let hosts = self.naming.hosts(&self.node.cluster_state());
@@ -188,7 +191,8 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             return Err(Status::invalid_argument(why));
         }
 
-        let command = match to_load.then_some(LoadId(load_id)) {
+        let closed_load = self.closed_load(&request).await?;
+        let command = match to_load.then_some(LoadId(load_id)).or(closed_load) {
             load if copies > 0 => {
                 let away = self.away();
                 ClusterCommand::Place(PlaceCommand::Create {
@@ -202,19 +206,28 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
             Some(load) => ClusterCommand::CreateToLoad { name, quota_bytes, load },
             None => ClusterCommand::CreateGroup { name, quota_bytes },
         };
-        let ClusterReply::Group(group) = self.node.propose_cluster(command).await? else {
-            unreachable!("a creation is answered with a group")
+        let group = match self.node.propose_cluster(command).await {
+            Ok(ClusterReply::Group(group)) => group,
+            Ok(ClusterReply::Done) => unreachable!("a creation is answered with a group"),
+            Err(ApiError::KeyspaceExists) if closed_load.is_some() => {
+                self.created_before(request.get_ref()).ok_or(ApiError::KeyspaceExists)?
+            }
+            Err(error) => return Err(error.into()),
         };
 
         // Wait for a leader, so that the keyspace is usable when the client gets the response.
         let deadline: Mono = self.node.now() + FIRST_LEADER_TIMEOUT;
-        loop {
-            let keyspace = self.describe(group, &request).await?;
-            if keyspace.leader != 0 || self.node.now() >= deadline {
-                return Ok(Response::new(keyspace));
-            }
+        let mut keyspace = self.describe(group, &request).await?;
+        while keyspace.leader == 0 && self.node.now() < deadline {
             self.node.sleep_until(self.node.now() + LEADER_POLL_INTERVAL).await;
+            keyspace = self.describe(group, &request).await?;
         }
+
+        if closed_load.is_some() && self.phase(group) == Phase::Loading {
+            self.finish_closed(&request, keyspace.cluster_id).await?;
+            keyspace = self.describe(group, &request).await?;
+        }
+        Ok(Response::new(keyspace))
     }
 
     async fn list(
@@ -322,22 +335,25 @@ impl Keyspaces for KeyspacesService<KeyspaceAccess> {
 
     async fn load(
         &self,
-        request: Request<pb::KeyspaceLoadRequest>,
+        mut request: Request<pb::KeyspaceLoadRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
         let group = self.find(&request.get_ref().name).await?;
+        let piece = decode_chunk(&mut Reader::new(&request.get_ref().piece));
+        let mut piece = piece.map_err(|_| ApiError::BadPiece)?;
+
+        // This precedes the forwarding, because the host's release may not close keyspaces.
+        self.close_backup(&mut request, &mut piece).await?;
         if let Some((mut remote, request)) =
             self.forward_if_remote(group, &request, request.get_ref())
         {
             return Ok(Response::new(remote.load(request).await?.into_inner()));
         }
 
-        let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
         let local_replica = self.local_replica(group).await?;
-        if local_replica.cluster_id().0 != cluster_id {
+        if local_replica.cluster_id().0 != request.get_ref().cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }
 
-        let piece = decode_chunk(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
         let is_last = piece.end.is_some();
         let listed = self.node.cluster_state().catalogue.groups.get(&group).cloned();
         let listed = listed.ok_or(ApiError::KeyspaceNotFound)?;

@@ -1,4 +1,5 @@
-//! The quota, limits and replica count that a restored or cloned keyspace inherits from its source.
+//! The quota, limits and replica count that a restored or cloned keyspace inherits from its source,
+//! and who may use it.
 
 use crate::ctl::keyspaces::voting_members;
 use crate::ctl::{Ctl, Failure};
@@ -14,6 +15,9 @@ pub struct Settings {
     pub limits: pb::KeyspaceLimits,
     /// Number of replicas; 0 means one on every member.
     pub replicas: u64,
+    /// These two apply only to a source without authentication.
+    pub open: bool,
+    pub root_password: String,
 }
 
 impl From<&KeyspaceSummary> for Settings {
@@ -37,6 +41,7 @@ impl Settings {
                 history_revisions: of(Limit::HistoryRevisions),
             },
             replicas,
+            ..Settings::default()
         }
     }
 }
@@ -47,6 +52,7 @@ impl From<pb::Keyspace> for Settings {
             quota_bytes: keyspace.quota_bytes,
             limits: keyspace.limits.unwrap_or_default(),
             replicas: keyspace.placement.map_or(0, |placement| placement.copies),
+            ..Settings::default()
         }
     }
 }

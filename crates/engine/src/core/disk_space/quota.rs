@@ -7,7 +7,8 @@
 //! data, but it raises NOSPACE only if the group cannot commit without it (see the parent module).
 //!
 //! A non-root group may have its own quota, in addition to the member's. Reaching that quota does
-//! not affect other groups.
+//! not affect other groups. One without a quota must leave a part of the member's free, so that it does
+//! not stop the others either.
 //!
 //! A member raises NOSPACE through the Raft log to declare that it is full. After it has had enough
 //! space for a while, it disarms its alarm, as an operator would with `alarm disarm`. The leader
@@ -18,7 +19,7 @@ use crate::core::decision::{Decision, Decisions};
 use crate::core::events::Event;
 use crate::core::facts::Facts;
 use crate::core::group_state::GroupState;
-use crate::types::{AlarmKind, Error, NodeId};
+use crate::types::{AlarmKind, Error, NodeId, Phase};
 use quorate_raft::quorum;
 
 /// After a member with a full disk has withdrawn its NOSPACE alarm, it ignores other members'
@@ -31,6 +32,9 @@ const ALARM_RETRY_MS: u64 = 1_000;
 /// How long there must have been enough space before NOSPACE is disarmed automatically. The
 /// proposal is repeated at this interval, and the earlier ones stay valid.
 const DISARM_AFTER_MS: u64 = 5_000;
+/// A non-root group without a quota leaves the others one byte free for this many of its own. The largest
+/// group is thus stopped first, and alone it can use eight ninths of the member's quota.
+const BYTES_PER_SPARED_BYTE: u64 = 8;
 
 /// Returns whether a command that adds `cost` bytes fits in the quota. A `quota_bytes` of 0 means
 /// unlimited. (In etcd's flag, 0 means the default quota; that is resolved before this call.)
@@ -90,12 +94,21 @@ fn own_quota(facts: &Facts, group: &GroupState) -> u64 {
     listed.map_or(0, |listed| listed.keyspace.quota_bytes)
 }
 
+/// Returns how much of the member's quota a group of `group_bytes` must leave free.
+fn spared_bytes(facts: &Facts, group: &GroupState, group_bytes: u64) -> u64 {
+    // A restore sets the group's quota only at its end.
+    let settings = facts.cluster.catalogue.groups.get(&group.id()).map(|listed| &listed.keyspace);
+    let is_unlimited = settings.is_some_and(|it| it.quota_bytes == 0 && it.phase != Phase::Loading);
+    if is_unlimited { group_bytes / BYTES_PER_SPARED_BYTE } else { 0 }
+}
+
 /// Returns whether a command of this cost, plus all pending ones, fits in both the member's and the
 /// group's quota.
 fn fits_quotas(facts: &Facts, group: &GroupState, pending: Pending, cost: u64) -> bool {
     let member_bytes = facts.used_bytes().saturating_add(pending.member_bytes);
     let group_bytes = group.used_bytes.saturating_add(pending.group_bytes);
-    fits(cost, member_bytes, facts.config.quota_bytes)
+    let claimed_bytes = member_bytes.saturating_add(spared_bytes(facts, group, group_bytes));
+    fits(cost, claimed_bytes, facts.config.quota_bytes)
         && fits(cost, group_bytes, own_quota(facts, group))
 }
 
