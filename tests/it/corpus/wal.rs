@@ -47,6 +47,7 @@ fn seeds() -> Vec<Seed> {
     seeds.push(("format-2", true, fuzz_input(false, &mirrored)));
     seeds.push(("format-2-resealed", true, fuzz_input(true, &mirrored)));
     seeds.push(("format-3", true, fuzz_input(true, &log_in_format(3, 4, 0, 40))));
+    seeds.push(("format-4", true, fuzz_input(true, &log_in_format(4, 4, 0, 40))));
     seeds
 }
 
@@ -90,7 +91,10 @@ fn log_in_format(format: u32, batches: u64, trim: u64, data_bytes: usize) -> Fil
             4 => records.push(Record::DropGroup { group: GroupId(3) }),
             _ => records.push(Record::HardState { group: busy, hard }),
         }
-        wal.write(&Batch { records }).and_then(|()| wal.sync()).expect("a healthy disk");
+        let stored_twice = if format >= 4 { &[busy][..] } else { &[] };
+        let is_written = wal.try_write_irreplaceable(&Batch { records }, stored_twice);
+        assert!(is_written.expect("a healthy disk"));
+        wal.sync().expect("a healthy disk");
     }
     if trim > 0 {
         let term = wal.read(busy, LogIndex(trim), LogIndex(trim), 1).expect("readable")[0].term;

@@ -21,6 +21,9 @@ pub struct WalBatch {
     pub id: BatchId,
     /// The records to write.
     pub batch: wal::Batch,
+    /// The groups whose entries in this batch may be committed without a copy on any other member,
+    /// in ascending order.
+    pub irreplaceable: Vec<GroupId>,
 }
 
 /// Committed entries of one group. The jobs of one group must run in the order in which the host

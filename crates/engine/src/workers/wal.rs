@@ -90,7 +90,7 @@ impl WalWorker {
         Ok(match self.jobs.pop_front() {
             None => None,
             Some(WalJob::Write(batch)) => {
-                if !self.wal.try_write(&batch.batch)? {
+                if !self.wal.try_write_irreplaceable(&batch.batch, &batch.irreplaceable)? {
                     probe("raft/wal-write-waits-for-space");
                     return Ok(Some(self.block(WalJob::Write(batch))));
                 }

@@ -61,6 +61,8 @@ pub(super) struct BatchWriter {
     gathered_bytes: usize,
     /// The parts of `buffer` that hold entries' data.
     data: Vec<Range<usize>>,
+    /// The data of the entries that the mirror holds too.
+    mirrored_data: Vec<u8>,
     /// Running checksum over the checksums of all records so far.
     sum: Hasher,
     /// The locations of the entries that the last `put_run` added.
@@ -88,6 +90,7 @@ impl BatchWriter {
             gathered: Vec::new(),
             gathered_bytes: 0,
             data: Vec::new(),
+            mirrored_data: Vec::new(),
             sum: Hasher::new_with_initial(seed),
             slots: Vec::new(),
         }
@@ -145,6 +148,10 @@ impl BatchWriter {
                 self.gathered_bytes += bytes;
             }
         }
+        if kind == Kind::AppendTwice {
+            self.mirrored_data.reserve(data_bytes);
+            run.iter().for_each(|entry| self.mirrored_data.extend_from_slice(&entry.data));
+        }
         self.data.push(first_data_at..self.buffer.len());
         self.buffer[head_at..table_at].copy_from_slice(&head);
         &self.slots
@@ -173,8 +180,8 @@ impl BatchWriter {
         self.buffer.resize(bytes - self.gathered_bytes, 0);
         let head = marker(HEAD_MAGIC, self.seed, self.number, bytes as u64);
         self.buffer[..HEAD_BYTES].copy_from_slice(&head);
-        let BatchWriter { buffer, gathered, data, .. } = self;
-        FinishedBatch { buffer, gathered, data, unpadded, bytes: bytes as u64 }
+        let BatchWriter { buffer, gathered, data, mirrored_data, .. } = self;
+        FinishedBatch { buffer, gathered, data, mirrored_data, unpadded, bytes: bytes as u64 }
     }
 }
 
@@ -202,6 +209,8 @@ pub(super) struct FinishedBatch {
     gathered: Vec<(usize, Bytes)>,
     /// The parts of `buffer` that hold entries' data.
     data: Vec<Range<usize>>,
+    /// The data of the entries that the mirror holds too.
+    pub mirrored_data: Vec<u8>,
     /// Length of `buffer` without the padding.
     unpadded: usize,
     pub bytes: u64,
@@ -325,9 +334,14 @@ impl ValidBatch {
 
     /// Returns the locations of the entries whose data fails its checksum.
     pub fn damaged_entries(self, bytes: &[u8], sequence: u64) -> Vec<EntryLocation> {
-        let data = |at: &EntryLocation| &bytes[at.offset() as usize..at.end() as usize];
         let entries = self.runs(bytes).flat_map(|run| run.slots(sequence));
-        entries.filter(|at| crc32fast::hash(data(at)) != at.crc).collect()
+        entries.filter(|at| !at.is_intact(bytes)).collect()
+    }
+
+    /// Returns the locations of the entries whose data the mirror holds too, in file order.
+    pub fn mirrored_entries(self, bytes: &[u8], sequence: u64) -> Vec<EntryLocation> {
+        let runs = self.runs(bytes).filter(|run| run.is_stored_twice);
+        runs.flat_map(|run| run.slots(sequence)).collect()
     }
 
     /// Returns the size of the largest entry's data.

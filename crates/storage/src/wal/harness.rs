@@ -92,7 +92,7 @@ fn recompute_record_checksums(bytes: &mut [u8], mut at: usize, seed: u32) {
             return;
         };
         let covered = match kind {
-            Kind::Append | Kind::Copied => {
+            _ if kind.has_entries() => {
                 let Ok(covered) = run_covered_bytes(&bytes[payload_at..end]) else { return };
                 recompute_data_checksums(&mut bytes[payload_at..end], covered);
                 covered

@@ -1,5 +1,6 @@
 //! A segment's bytes in memory, for recovery and the scrubber. Walking its batches repairs damaged
-//! metadata from the other copy, in memory only, and finds the entries whose data is damaged.
+//! metadata and entries from their other copy, in memory only, and finds the entries that have no
+//! intact copy.
 
 use super::batch::{
     HEAD_BYTES, Invalid, UNCONFIRMED_MAGIC, ValidBatch, batch_seed, confirmation, find_marker,
@@ -8,6 +9,7 @@ use super::batch::{
 use super::location::EntryLocation;
 use super::mirror;
 use super::segment::Header;
+use quorate_raft::probes::probe;
 
 /// A batch with intact metadata.
 #[derive(Clone, Debug)]
@@ -15,8 +17,11 @@ pub(super) struct Found {
     pub batch: ValidBatch,
     /// Offset at which the second copy of this batch's metadata (its mirror) ends.
     pub back: usize,
-    /// The entries whose data fails its checksum, in file order.
+    /// The entries whose data fails its checksum in every copy, in file order.
     pub damaged: Vec<EntryLocation>,
+    /// The entries whose data is intact only in the mirror, in file order, each with its location
+    /// there.
+    pub rescued: Vec<(EntryLocation, EntryLocation)>,
     /// Whether the metadata in the batch itself was invalid, so that it was restored from its
     /// second copy (the mirror).
     pub was_restored: bool,
@@ -26,6 +31,13 @@ impl Found {
     pub fn is_damaged(&self, entry: EntryLocation) -> bool {
         let found = self.damaged.binary_search_by_key(&entry.offset(), |it| it.offset());
         found.is_ok_and(|at| self.damaged[at] == entry)
+    }
+
+    /// Returns where the entry must be read: in the mirror if it is intact only there.
+    pub fn best_copy(&self, entry: EntryLocation) -> EntryLocation {
+        let at = self.rescued.binary_search_by_key(&entry.offset(), |(first, _)| first.offset());
+        let rescued = at.ok().map(|at| self.rescued[at]).filter(|(first, _)| *first == entry);
+        rescued.map_or(entry, |(_, second)| second)
     }
 }
 
@@ -42,8 +54,8 @@ pub(super) struct Image {
     pub back: usize,
     /// Number of the next batch.
     pub number: u64,
-    /// Number of the first batch for which one copy of the metadata was invalid, or 0 if one copy
-    /// of the segment's header was invalid.
+    /// Number of the first batch for which one of two copies was invalid, or 0 if one copy of the
+    /// segment's header was invalid.
     pub first_healed: Option<u64>,
 }
 
@@ -90,17 +102,45 @@ impl Image {
         if was_restored {
             self.first_healed.get_or_insert(number);
         }
-        if self.is_mirrored {
-            let mirror = mirror::encode(batch.metadata(&self.bytes), seed, back, number);
-            let start = back.checked_sub(mirror.len()).filter(|start| *start >= batch.end);
-            let what = "a batch of WAL records that overlaps the backup metadata at the end of the \
-                        segment file";
-            self.back = start.ok_or(Invalid { offset: end, what })?;
-            self.heal(self.back, &mirror, number);
-        }
+        let rescued =
+            if self.is_mirrored { self.reconcile_with_mirror(batch)? } else { Vec::new() };
         (self.end, self.number) = (batch.end, number + 1);
         let damaged = batch.damaged_entries(&self.bytes, self.sequence);
-        Ok(Found { batch, back, damaged, was_restored })
+        Ok(Found { batch, back, damaged, rescued, was_restored })
+    }
+
+    /// Repairs the entries of `batch` from its mirror, and then the mirror from the batch. Moves
+    /// `back` to the mirror's start, and returns `Found::rescued`.
+    fn reconcile_with_mirror(
+        &mut self,
+        batch: ValidBatch,
+    ) -> Result<Vec<(EntryLocation, EntryLocation)>, Invalid> {
+        let mut content = batch.metadata(&self.bytes);
+        let entries = batch.mirrored_entries(&self.bytes, self.sequence);
+        let data_bytes: usize = entries.iter().map(|entry| entry.bytes()).sum();
+        let start = self.back.checked_sub(mirror::size(content.len() + data_bytes));
+        let what = "a batch of WAL records that overlaps the backup metadata at the end of the \
+                    segment file";
+        let start =
+            start.filter(|start| *start >= batch.end).ok_or(Invalid { offset: batch.at, what })?;
+
+        let mut rescued = Vec::new();
+        for first in entries {
+            let second = first.moved_to(start + content.len());
+            let copies_differ = self.bytes[first.range()] != self.bytes[second.range()];
+            if copies_differ && second.is_intact(&self.bytes) {
+                probe("recovery/wal-entry-taken-from-mirror");
+                self.bytes.copy_within(second.range(), first.range().start);
+                self.first_healed.get_or_insert(self.number);
+                rescued.push((first, second));
+            }
+            content.extend_from_slice(&self.bytes[first.range()]);
+        }
+
+        let mirror = mirror::encode(content, self.seed, self.back, self.number);
+        self.heal(start, &mirror, self.number);
+        self.back = start;
+        Ok(rescued)
     }
 
     /// Goes back to before `found`, which must be the batch that `next_batch` returned last.

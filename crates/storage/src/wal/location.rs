@@ -2,6 +2,7 @@
 
 use crate::types::{Entry, EntryKind, LogIndex, Term};
 use quorate_raft::types::variants::Numbered;
+use std::ops::Range;
 
 /// The location of one entry's data in the WAL, with its kind and checksum. Reading the entry
 /// therefore needs only its data from the file, and not the record around it.
@@ -30,6 +31,22 @@ impl EntryLocation {
         assert!(bytes <= BYTES_MASK, "an entry of {bytes} bytes");
         let kind = u32::from(kind.number());
         EntryLocation { segment: sequence as u32, offset, bytes_and_kind: bytes | kind << 30, crc }
+    }
+
+    /// Returns the location of a copy of the data at `offset` of the same segment.
+    pub fn moved_to(self, offset: usize) -> EntryLocation {
+        let offset = u32::try_from(offset).expect("a segment is shorter than 4 GiB");
+        EntryLocation { offset, ..self }
+    }
+
+    /// Returns the offsets of the entry's data in its segment.
+    pub fn range(self) -> Range<usize> {
+        self.offset() as usize..self.end() as usize
+    }
+
+    /// Returns whether the entry's data passes its checksum, given the contents of its segment.
+    pub fn is_intact(self, segment: &[u8]) -> bool {
+        crc32fast::hash(&segment[self.range()]) == self.crc
     }
 
     pub fn offset(self) -> u64 {

@@ -5,6 +5,10 @@
 //! voted or which entries it has acknowledged. The metadata is therefore stored twice. The second
 //! copy, the *mirror*, is written before the same sync as the batch, at the other end of the
 //! segment. No disk block holds both.
+//!
+//! No peer can replace the entries of a group's only voter. In the last batch, their damage would
+//! also look like an interrupted write, which must be discarded. From format 4, the mirror therefore
+//! holds their data too (`Kind::AppendTwice`). Either copy then proves the write, and supplies it.
 
 use super::batch::{
     ALIGN, COMMIT_BYTES, HEAD_BYTES, MIRROR_MAGIC, SEAL_BATCH_BYTES, ValidBatch, batch_seed,
@@ -17,18 +21,19 @@ use quorate_raft::types::variants::Numbered as _;
 /// Size of the mirror of a seal, the batch that ends a segment.
 pub(super) const SEAL_MIRROR_BYTES: u64 = SEAL_BATCH_BYTES + HEAD_BYTES as u64;
 
-/// Turns the metadata of batch `number` into a mirror that ends at offset `back`.
-pub(super) fn encode(
-    mut metadata: Vec<u8>,
-    segment_seed: u32,
-    back: usize,
-    number: u64,
-) -> Vec<u8> {
-    metadata.resize(metadata.len().next_multiple_of(ALIGN), 0);
+/// Returns the size of a mirror with this many bytes of metadata and of entries' data.
+pub(super) fn size(content_bytes: usize) -> usize {
+    content_bytes.next_multiple_of(ALIGN) + HEAD_BYTES
+}
+
+/// Turns `content` into the mirror of batch `number` that ends at offset `back`. The content is the
+/// batch's metadata, followed by the data of the entries that are stored twice.
+pub(super) fn encode(mut content: Vec<u8>, segment_seed: u32, back: usize, number: u64) -> Vec<u8> {
+    let bytes = size(content.len());
+    content.resize(bytes - HEAD_BYTES, 0);
     let seed = batch_seed(segment_seed, back.saturating_sub(HEAD_BYTES));
-    let bytes = (metadata.len() + HEAD_BYTES) as u64;
-    metadata.extend_from_slice(&marker(MIRROR_MAGIC, seed, number, bytes));
-    metadata
+    content.extend_from_slice(&marker(MIRROR_MAGIC, seed, number, bytes as u64));
+    content
 }
 
 /// Restores the metadata of the batch at offset `at` from its second copy (the mirror), which ends
@@ -72,11 +77,9 @@ fn scatter(metadata: &[u8], batch: &mut [u8]) -> Option<()> {
     loop {
         let (head, rest) = metadata.get(from..)?.split_at_checked(RECORD_HEAD_BYTES)?;
         let (payload_bytes, kind) = (u32_at(head, 0) as usize, Kind::of_number(head[8])?);
-        let mirrored = RECORD_HEAD_BYTES
-            + match kind {
-                Kind::Append | Kind::Copied => run_covered_bytes(rest).ok()?,
-                _ => payload_bytes,
-            };
+        let covered =
+            if kind.has_entries() { run_covered_bytes(rest).ok()? } else { payload_bytes };
+        let mirrored = RECORD_HEAD_BYTES + covered;
         let record = metadata[from..].get(..mirrored)?;
         batch.get_mut(to..)?.get_mut(..mirrored)?.copy_from_slice(record);
         if kind == Kind::Commit {

@@ -30,13 +30,15 @@
 //!
 //! head        | "BTCH" 4 | crc 4 | number 8 | length of the batch 8 |
 //!
-//! mirror      | the batch without its entries' data | "MIRR" 4 | crc 4 | number 8 | length 8 |
+//! mirror      | the batch without its entries' data | data of "append twice" records |    format 4
+//!             | padding | "MIRR" 4 | crc 4 | number 8 | length 8 |
 //!
 //! record      | length of the payload 4 | crc 4 | kind 1 | group 8 | payload |
 //!
 //!   hard state  | term 8 | vote 8 | commit 8 |
 //!   append,     | first index 8 | term 8 | count 4 | kind 1, length 4, crc 4 | ... | data | ... |
-//!   copied                                         '----- per entry -------'
+//!   append twice,                                  '----- per entry -------'
+//!   copied
 //!   truncate    | first removed index 8 |
 //!   log start   | index 8 | term 8 |                     the Raft log is empty after this index
 //!   trim        | index 8 | term 8 |                     entries up to this index are removed
@@ -108,7 +110,9 @@
 //! In format 2, a batch counts as written if either copy of its metadata is valid. One damaged
 //! block therefore never hides a term, a vote or the identity of an entry. It can only make the
 //! data of entries unreadable. Recovery keeps those entries in their logs and lists them
-//! (`DamagedEntry`), so that the caller can replace them (`repair`).
+//! (`DamagedEntry`), so that the caller can replace them (`repair`). From format 4, the caller can
+//! have entries that no peer could replace stored twice too. Such an entry fails its checksum only if
+//! both copies do.
 //!
 //! By invariant 1, a batch was synced if a batch with a higher number has been begun. Recovery
 //! searches the rest of the segment for a marker of such a batch. After syncing a large entry, the

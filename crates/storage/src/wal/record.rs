@@ -53,6 +53,8 @@ pub(super) enum Kind {
     HardState,
     /// Entries that continue the Raft log.
     Append,
+    /// Like `Append`, but the batch's mirror also holds the entries' data (see `mirror`).
+    AppendTwice,
     /// Copies of existing entries, moved forward from an old segment. Never truncates the Raft log.
     Copied,
     /// Removes the entries from the given index on.
@@ -79,7 +81,15 @@ numbered!(Kind {
     8 => Release,
     9 => Seal,
     10 => Commit,
+    11 => AppendTwice,
 });
+
+impl Kind {
+    /// Returns whether a record of this kind holds log entries.
+    pub fn has_entries(self) -> bool {
+        matches!(self, Kind::Append | Kind::AppendTwice | Kind::Copied)
+    }
+}
 
 /// Returns the 17-byte head of a record, and the record's checksum.
 ///
@@ -161,10 +171,7 @@ impl<'a> RawRecord<'a> {
         let kind = Kind::of_number(bytes[at + 8]).ok_or("a record of unknown kind")?;
         let group = GroupId(u64_at(bytes, at + 9));
         let payload = &bytes[payload_at..payload_at + length];
-        let covered = match kind {
-            Kind::Append | Kind::Copied => run_covered_bytes(payload)?,
-            _ => payload.len(),
-        };
+        let covered = if kind.has_entries() { run_covered_bytes(payload)? } else { payload.len() };
         let head = [&bytes[at..at + 4], &bytes[at + 8..payload_at], &payload[..covered]];
         if checksum(seed, &head) != crc {
             return Err("a record with a wrong checksum");
@@ -222,7 +229,9 @@ impl<'a> DecodedRecord<'a> {
                 };
                 DecodedRecord::HardState { group, hard }
             }
-            Kind::Append => DecodedRecord::Append { group, run: Run::decode(raw)? },
+            Kind::Append | Kind::AppendTwice => {
+                DecodedRecord::Append { group, run: Run::decode(raw)? }
+            }
             Kind::Copied => DecodedRecord::Copied { group, run: Run::decode(raw)? },
             Kind::Truncate => {
                 words(1)?;
@@ -268,6 +277,8 @@ impl<'a> DecodedRecord<'a> {
 pub(super) struct Run<'a> {
     pub first: LogIndex,
     pub term: Term,
+    /// Whether the batch's mirror holds the entries' data too.
+    pub is_stored_twice: bool,
     rows: &'a [[u8; RUN_ROW_BYTES]],
     data: &'a [u8],
     /// Offset of `data` in the segment.
@@ -282,6 +293,7 @@ impl<'a> Run<'a> {
         let run = Run {
             first: LogIndex(u64_at(raw.payload, 0)),
             term: Term(u64_at(raw.payload, 8)),
+            is_stored_twice: raw.kind == Kind::AppendTwice,
             rows,
             data: &raw.payload[covered..],
             data_at: raw.payload_at + covered,

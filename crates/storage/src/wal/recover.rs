@@ -613,7 +613,8 @@ impl Replay {
             }
             DecodedRecord::Append { group, run } => {
                 let log = self.groups.entry(group).or_default();
-                log.append(run.first, run.term, run.slots(sequence), live)?;
+                let slots = run.slots(sequence).map(|slot| found.best_copy(slot));
+                log.append(run.first, run.term, slots, live)?;
                 if !found.damaged.is_empty() {
                     let entries = run.slots(sequence).zip((run.first.0..).map(LogIndex));
                     for (slot, index) in entries.filter(|(slot, _)| found.is_damaged(*slot)) {

@@ -439,7 +439,7 @@ impl Wal {
         if !due || self.unsynced.is_some() {
             return Ok(false);
         }
-        let is_written = self.write_if_space(&[])?;
+        let is_written = self.write_if_space(super::Write::default())?;
         self.try_sync()?;
         Ok(is_written)
     }

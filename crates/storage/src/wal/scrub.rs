@@ -146,7 +146,7 @@ impl Wal {
     /// Returns true if the page cache still has a good copy of one. That entry needs no peer, because
     /// retiring the segment copies it forward.
     fn record_damaged(&mut self, image: &Image, found: &Found, sequence: u64) -> bool {
-        if found.damaged.is_empty() {
+        if found.damaged.is_empty() && found.rescued.is_empty() {
             return false;
         }
         let mut is_cached = false;
@@ -159,7 +159,7 @@ impl Wal {
             for (at, index) in run.slots(sequence).zip((run.first.0..).map(LogIndex)) {
                 let is_live =
                     self.groups.get(&group).is_some_and(|log| log.slot(index) == Some(at));
-                if is_live && found.is_damaged(at) {
+                if is_live && (found.is_damaged(at) || found.best_copy(at) != at) {
                     probe("scrub/entry-damaged");
                     match self.read(group, index, index, 0) {
                         Ok(_) => is_cached = true,

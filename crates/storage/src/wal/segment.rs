@@ -18,11 +18,13 @@ use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
 /// The newest version of the WAL's file format. This release also reads every older one.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 /// The first format that stores metadata twice.
 pub(super) const MIRRORED_FORMAT: u32 = 2;
 /// The first format in which a batch may be padded to the end of a disk block.
 pub(super) const PADDED_FORMAT: u32 = 3;
+/// The first format in which a mirror may hold entries' data too.
+pub(super) const MIRRORED_DATA_FORMAT: u32 = 4;
 /// The file format of a new WAL, until `Wal::raise_format` is called. This format stores metadata
 /// only once.
 pub(super) const BASE_FORMAT: u32 = 1;

@@ -6,10 +6,10 @@
 //! its blocks. `Wal::check_files` looks for both.
 
 use super::mirror::SEAL_MIRROR_BYTES;
-use super::writer::Need;
+use super::writer::{Need, Write};
 use super::{Batch, Wal};
 use crate::io::{DeletedFile, undelete};
-use crate::types::StorageError;
+use crate::types::{GroupId, StorageError};
 
 /// With less free space than this many segments, each write checks its own blocks for sharing.
 const TIGHT_SEGMENTS: u64 = 2;
@@ -60,14 +60,25 @@ impl Wal {
     /// Like `write`, but returns false and writes nothing of the batch if the disk has no space for
     /// it.
     pub fn try_write(&mut self, batch: &Batch) -> Result<bool, StorageError> {
+        self.try_write_irreplaceable(batch, &[])
+    }
+
+    /// Like `try_write`, but stores the new entries of `groups` twice if the WAL's format allows it,
+    /// so that they survive the loss of any one disk block. `groups` must be in ascending order.
+    pub fn try_write_irreplaceable(
+        &mut self,
+        batch: &Batch,
+        groups: &[GroupId],
+    ) -> Result<bool, StorageError> {
+        debug_assert!(groups.is_sorted(), "the groups are searched by bisection");
+        let write = Write { records: &batch.records, irreplaceable: groups, ..Write::default() };
         self.guarded(|wal| {
-            let records = &batch.records[..];
-            if records.is_empty() || wal.write_if_space(records)? {
+            if batch.records.is_empty() || wal.write_if_space(write)? {
                 return Ok(true);
             }
             // The disk is too full for the batch. Maintenance may release an old segment whose
             // space can be reused, so run it and try once more.
-            Ok(wal.write_maintenance()? && wal.write_if_space(records)?)
+            Ok(wal.write_maintenance()? && wal.write_if_space(write)?)
         })
     }
 

@@ -32,7 +32,8 @@ pub(super) fn is_large(entry_bytes: usize) -> bool {
 }
 
 impl Wal {
-    /// Confirms the batch that was just synced, if it has a large entry.
+    /// Confirms the batch that was just synced, if it has a large entry, or one that the WAL's format
+    /// could not store twice.
     pub(super) fn confirm_sync(&mut self) -> Result<(), StorageError> {
         if !std::mem::take(&mut self.needs_confirmation)
             || !self.has_mirrors()
@@ -50,7 +51,9 @@ impl Wal {
 /// Returns true if the damage in the batch `found` cannot come from a torn write, so that the batch
 /// was certainly written in full. `bytes` is the whole segment.
 pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
-    let ([entry], false) = (&found.damaged[..], found.was_restored) else { return false };
+    // Bytes that came from the mirror are no witnesses.
+    let was_repaired = found.was_restored || !found.rescued.is_empty();
+    let ([entry], false) = (&found.damaged[..], was_repaired) else { return false };
     if is_large(entry.bytes()) {
         probe("recovery/wal-large-entry-may-be-torn");
         return false;

@@ -10,8 +10,8 @@ use super::record::{
 };
 use super::recycle::SpareSegments;
 use super::segment::{
-    BASE_FORMAT, Header, MIRRORED_FORMAT, PADDED_FORMAT, SEGMENT_BYTES_MAX, Segment, segment_name,
-    sequence_of_name,
+    BASE_FORMAT, Header, MIRRORED_DATA_FORMAT, MIRRORED_FORMAT, PADDED_FORMAT, SEGMENT_BYTES_MAX,
+    Segment, segment_name, sequence_of_name,
 };
 use super::torn;
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
@@ -45,6 +45,14 @@ pub(super) struct Write<'a> {
     /// A group, and the first index to remove from its log.
     pub truncation: Option<(GroupId, LogIndex)>,
     pub records: &'a [Record],
+    /// The groups whose new entries no peer can supply, in ascending order.
+    pub irreplaceable: &'a [GroupId],
+}
+
+impl Write<'_> {
+    fn is_irreplaceable(&self, group: GroupId) -> bool {
+        self.irreplaceable.binary_search(&group).is_ok()
+    }
 }
 
 /// Upper bounds on the bytes that a batch and the second copy of its metadata (its mirror) take.
@@ -52,28 +60,42 @@ pub(super) struct Write<'a> {
 pub(super) struct Need {
     batch: u64,
     mirror: u64,
+    /// What the mirror takes in addition, in a format that can store entries twice.
+    mirrored_data: u64,
 }
 
 impl Need {
-    pub fn of(Write { copies, truncation, records }: Write<'_>) -> Need {
+    pub fn of(write: Write<'_>) -> Need {
+        let Write { copies, truncation, records, .. } = write;
         let words = |count: usize| RECORD_HEAD_BYTES + count * 8;
         let mut metadata =
             FRAME_BYTES_MAX + RELEASE_RECORD_BYTES + truncation.map_or(0, |_| words(1));
-        let mut data = 0;
+        let data_of =
+            |entries: &[Entry]| entries.iter().map(|it| it.data.len() as u64).sum::<u64>();
+        let (mut data, mut mirrored_data) = (0, 0);
         let mut add = |entries: &[Entry]| {
-            data += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+            data += data_of(entries);
             entries.chunk_by(same_run).count() * RUN_HEAD_BYTES + entries.len() * RUN_ROW_BYTES
         };
         for record in records {
             metadata += match record {
                 Record::HardState { .. } => words(3),
-                Record::Append { entries, .. } => words(1) + add(entries),
+                Record::Append { group, entries } => {
+                    if write.is_irreplaceable(*group) {
+                        mirrored_data += data_of(entries);
+                    }
+                    words(1) + add(entries)
+                }
                 Record::LogStart { .. } | Record::Trim { .. } => words(2),
                 Record::DropGroup { .. } => words(0),
             };
         }
         metadata += copies.iter().map(|copied| add(&copied.entries)).sum::<usize>();
-        Need { batch: metadata as u64 + data, mirror: (metadata + HEAD_BYTES) as u64 }
+        Need {
+            batch: metadata as u64 + data,
+            mirror: (metadata + HEAD_BYTES) as u64,
+            mirrored_data,
+        }
     }
 
     /// Returns how many free bytes a segment of this `format` must have to take the batch. This
@@ -84,7 +106,8 @@ impl Need {
         let gap = block_bytes(options);
         let mirrors =
             if format >= MIRRORED_FORMAT { gap + self.mirror + SEAL_MIRROR_BYTES } else { 0 };
-        self.batch + SEAL_BATCH_BYTES + mirrors
+        let mirrored_data = if format >= MIRRORED_DATA_FORMAT { self.mirrored_data } else { 0 };
+        self.batch + SEAL_BATCH_BYTES + mirrors + mirrored_data
     }
 }
 
@@ -229,16 +252,17 @@ impl Wal {
         // Invariant 1 in `wal/mod.rs`: at most one batch is not known to be durable.
         self.try_sync()?;
         let copies = self.next_copies()?;
-        self.append(Write { copies: &copies, truncation: None, records })
+        self.append(Write { copies: &copies, records, ..Write::default() })
     }
 
     /// Like `write_with_maintenance`, but returns false and writes nothing if the disk is too full.
-    pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
+    pub(super) fn write_if_space(&mut self, write: Write<'_>) -> Result<bool, StorageError> {
+        let records = write.records;
         self.try_sync()?;
         self.leave_damaged_segment()?;
         let mut copies = self.next_copies()?;
         while (!copies.is_empty() && !records.is_empty() && buggify::sometimes("wal-copy-full", 4))
-            || !self.ensure_space(Need::of(Write { copies: &copies, truncation: None, records }))?
+            || !self.ensure_space(Need::of(Write { copies: &copies, ..write }))?
         {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
@@ -251,7 +275,7 @@ impl Wal {
                 return Ok(false);
             }
         }
-        self.append(Write { copies: &copies, truncation: None, records }).map(|()| true)
+        self.append(Write { copies: &copies, ..write }).map(|()| true)
     }
 
     /// Returns the length of the new segment that a batch of the size `need` requires, or `None` if
@@ -266,7 +290,8 @@ impl Wal {
         debug_assert!(!self.poisoned, "the WAL is written after a failed write or sync");
         debug_assert!(self.unsynced.is_none(), "a second batch is written before a sync");
         let need = Need::of(write);
-        assert!(need.batch + need.mirror <= BATCH_BYTES_MAX, "a batch that needs {need:?}");
+        let bytes_max = need.batch + need.mirror + need.mirrored_data;
+        assert!(bytes_max <= BATCH_BYTES_MAX, "a batch that needs {need:?}");
         if let Some(length) = self.next_length(need) {
             self.rotate(length)?;
         }
@@ -274,6 +299,7 @@ impl Wal {
             let current = self.current();
             (current.sequence, current.seed, current.end)
         };
+        let mirrors_data = self.current().format >= MIRRORED_DATA_FORMAT;
         let oldest = self.live.oldest_needed();
         let buffer = std::mem::take(&mut self.buffer);
         let mut out = BatchWriter::new(buffer, sequence, seed, at, self.next_batch);
@@ -290,7 +316,7 @@ impl Wal {
             sink.put_truncation(group, from);
         }
         for record in write.records {
-            sink.put(record);
+            sink.put(record, |group| mirrors_data && write.is_irreplaceable(group));
         }
         if sink.out.is_empty() {
             return Ok(());
@@ -311,8 +337,9 @@ impl Wal {
         self.appended_bytes += batch.bytes;
         self.unsynced = Some(oldest);
         self.needs_confirmation = write.records.iter().any(|record| match record {
-            Record::Append { entries, .. } => {
+            Record::Append { group, entries } => {
                 entries.iter().any(|entry| torn::is_large(entry.data.len()))
+                    || !mirrors_data && write.is_irreplaceable(*group)
             }
             _ => false,
         });
@@ -384,10 +411,12 @@ fn write_batch(
     batch: &FinishedBatch,
     number: u64,
 ) -> Result<(), StorageError> {
-    let mirror = match segment.is_mirrored() {
-        true => mirror::encode(batch.metadata(), segment.seed, segment.back as usize, number),
-        false => Vec::new(),
-    };
+    let mut mirror = Vec::new();
+    if segment.is_mirrored() {
+        let mut content = batch.metadata();
+        content.extend_from_slice(&batch.mirrored_data);
+        mirror = mirror::encode(content, segment.seed, segment.back as usize, number);
+    }
     let bytes = batch.bytes + mirror.len() as u64;
     assert!(segment.end + bytes <= segment.back, "no space was reserved for the batch");
     segment.file.write_at(&batch.slices(), segment.end)?;
@@ -413,13 +442,16 @@ struct Sink<'a> {
 }
 
 impl Sink<'_> {
-    fn put(&mut self, record: &Record) {
+    fn put(&mut self, record: &Record, is_stored_twice: impl Fn(GroupId) -> bool) {
         match record {
             Record::HardState { group, hard } => {
                 self.out.put(Kind::HardState, *group, &[hard.term.0, hard.vote.0, hard.commit.0]);
                 self.groups.get_or_default(*group).hard = *hard;
             }
-            Record::Append { group, entries } => self.put_entries(*group, entries),
+            Record::Append { group, entries } => {
+                let kind = if is_stored_twice(*group) { Kind::AppendTwice } else { Kind::Append };
+                self.put_entries(kind, *group, entries);
+            }
             Record::LogStart { group, index, term } => {
                 assert!(index.0 <= INDEX_MAX, "a log that begins after {index}");
                 self.out.put(Kind::LogStart, *group, &[index.0, term.0]);
@@ -451,14 +483,14 @@ impl Sink<'_> {
         }
     }
 
-    fn put_entries(&mut self, group: GroupId, entries: &[Entry]) {
+    fn put_entries(&mut self, kind: Kind, group: GroupId, entries: &[Entry]) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         self.put_truncation(group, first);
         let log = self.groups.get_or_default(group);
         for run in entries.chunk_by(same_run) {
             let first = run[0].index;
             assert!(first.0 + run.len() as u64 <= INDEX_MAX, "group {group}: an index of {first}");
-            let slots = self.out.put_run(Kind::Append, group, run);
+            let slots = self.out.put_run(kind, group, run);
             expect_valid(group, log.append(first, run[0].term, slots.iter().copied(), self.live));
         }
     }

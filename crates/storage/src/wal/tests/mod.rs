@@ -3,6 +3,7 @@
 
 mod crash;
 mod damage;
+mod irreplaceable;
 mod model;
 mod padding;
 mod real_disks;
