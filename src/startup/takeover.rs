@@ -22,7 +22,6 @@ use quorate_backup::snapshot::EtcdDirectory;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
 use quorate_engine::runtime::startup;
-use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::types::{Incarnation, StorageError};
 use quorate_raft::probes::probe;
 use std::path::{Path, PathBuf};
@@ -80,8 +79,7 @@ fn convert(
         disk.rename(&data_dir.join("member"), &converting)?;
         disk.sync_dir(data_dir)?;
     }
-    let upgrade = options.boot.core.upgrade;
-    let version = ClusterVersion::newest_unless(upgrade.hold).min(upgrade.supported);
+    let version = options.boot.core.upgrade.first_version();
     let restored = restore_for(version, disk, &mut etcd.state, &config).inspect_err(|_| {
         // The restore failed, so move etcd's files back. If that fails too, the next start finds
         // them in `converting` and retries the takeover.

@@ -138,17 +138,12 @@ fn written_member(name: &str, flags: &[&str]) -> Cluster {
 
 #[test]
 fn a_log_damaged_before_its_end() {
-    // At cluster version 1, the WAL has only one copy of its metadata.
-    let mut cluster = written_member("wal-damage", &["--hold-cluster-version"]);
-    let wal = cluster.members[0].data_dir.join("member/wal");
-    let segment = std::fs::read_dir(&wal)
-        .expect("the log has a folder")
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| path.extension().is_some_and(|e| e == "wal"))
-        .min()
-        .expect("the log has a segment");
-    (20_000..21_000).step_by(64).for_each(|offset| damage(&segment, offset));
+    let mut cluster = written_member("wal-damage", &[]);
+    let segment = crate::damage::segments(&cluster.members[0]).pop().expect("a segment");
+    // The second copies fill the segment from its end, at about the same rate.
+    let len = std::fs::metadata(&segment).expect("the segment exists").len() as usize;
+    let ranges = [20_000..21_000, len - 30_000..len - 15_000];
+    ranges.into_iter().flat_map(|it| it.step_by(64)).for_each(|offset| damage(&segment, offset));
     let text = run_until_exit(&mut cluster);
     assert!(text.contains("damaged at offset"), "{text}");
     assert!(

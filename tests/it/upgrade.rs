@@ -23,12 +23,12 @@ fn store_format(member: &Member) -> Option<u32> {
 fn a_new_or_restored_cluster_has_the_newest_version() {
     let cluster = Cluster::start("version-new", 3, &[]);
     let member = &cluster.members[0];
-    wait_for_status(member, "Cluster version 5 (finalized).");
+    wait_for_status(member, "Cluster version 6 (finalized).");
     member.wait_for_log(&["raised the cluster version"]);
     wait_for_output(member, &["diagnose"], &format!("Releases: {QUORATE_VERSION} (m"));
     let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
-    assert!(metrics.contains("\nquorate_cluster_version 5\n"));
-    assert_eq!(metrics.matches(&format!("release=\"{QUORATE_VERSION}\"}} 5\n")).count(), 3);
+    assert!(metrics.contains("\nquorate_cluster_version 6\n"));
+    assert_eq!(metrics.matches(&format!("release=\"{QUORATE_VERSION}\"}} 6\n")).count(), 3);
 
     let file = cluster.dir.path().join("backup.db").display().to_string();
     ok(member, &["snapshot", "save", &file]);
@@ -42,7 +42,7 @@ fn a_new_or_restored_cluster_has_the_newest_version() {
     assert_eq!(tool("quorateutl", &[&restore[..], &place, &token].concat()).code, 0);
     member.start();
     member.wait_until_serving();
-    wait_for_status(member, "Cluster version 5 (finalized).");
+    wait_for_status(member, "Cluster version 6 (finalized).");
 }
 
 #[test]
@@ -51,13 +51,14 @@ fn a_held_version_rises_only_by_the_command_and_with_all_members() {
     let mut cluster = Cluster::start("version-held", 3, &flags);
     wait_for_status(
         &cluster.members[0],
-        "Any member can be rolled back. The upgrade to cluster version 5 will not be finalized",
+        "Any member can be rolled back. The upgrade to cluster version 6 will not be finalized",
     );
+    cluster.members.iter().for_each(|it| it.wait_for_log(&["raised the cluster version"]));
     ok(&cluster.members[0], &["put", "k", "v"]);
     cluster.members[2].kill();
     wait_for_status(&cluster.members[0], "still run an older release: m3.");
     wait_for_output(&cluster.members[0], &["upgrade", "finalize"], "upgrade: m3 (not connected)");
-    assert!(cluster.members.iter().all(|member| store_format(member) == Some(4)));
+    assert!(cluster.members.iter().all(|member| store_format(member) == Some(8)));
 
     cluster.members[2].start();
     cluster.wait_ready();
@@ -72,11 +73,11 @@ fn a_held_version_rises_only_by_the_command_and_with_all_members() {
     ok(member, &["auth", "enable"]);
     ctl(member, &["--user=reader:secret", "upgrade", "finalize"]).fails("permission denied");
     ok(member, &["--user=root:secret", "auth", "disable"]);
-    assert_eq!(status(member)["cluster_version"], 1);
+    assert_eq!(status(member)["cluster_version"], 5);
     for _ in 0..2 {
-        assert!(ok(member, &["upgrade", "finalize"]).starts_with("Cluster version 5 (finalized)."));
+        assert!(ok(member, &["upgrade", "finalize"]).starts_with("Cluster version 6 (finalized)."));
     }
-    assert!(cluster.members.iter().all(|member| store_format(member) == Some(8)));
+    assert!(cluster.members.iter().all(|member| store_format(member) == Some(9)));
 }
 
 #[test]
@@ -88,15 +89,15 @@ fn the_version_rises_after_the_delay_once_no_member_holds_it() {
     member.add_flag("--hold-cluster-version=false");
     member.start();
     member.wait_until_serving();
-    wait_for_status(member, "version 5 will be finalized automatically after a delay of 24h 0m");
+    wait_for_status(member, "version 6 will be finalized automatically after a delay of 24h 0m");
     member.kill();
     member.add_flag("--finalize-upgrade-after=1s");
     member.start();
-    wait_for_status(member, "Cluster version 5 (finalized).");
+    wait_for_status(member, "Cluster version 6 (finalized).");
 }
 
 #[test]
-fn a_restore_compresses_unless_it_holds_the_cluster_version() {
+fn a_restore_writes_the_previous_format_if_it_holds_the_cluster_version() {
     use crate::keyspaces::{ok, tool};
     let mut cluster = Cluster::start("restore-compressed", 1, &[]);
     let dir = cluster.dir.path().display().to_string();
@@ -116,12 +117,12 @@ fn a_restore_compresses_unless_it_holds_the_cluster_version() {
         (formats, bytes.len() > 2_000_000)
     };
     assert_eq!(restore(&snapshot, "new", &[]).code, 0);
-    assert_eq!(restored("new"), ([Some(8); 2], false));
+    assert_eq!(restored("new"), ([Some(9); 2], false));
     assert_eq!(tool("quorateutl", &["defrag", &format!("--data-dir={dir}/new")]).code, 0);
-    assert_eq!(restored("new"), ([Some(8); 2], false));
+    assert_eq!(restored("new"), ([Some(9); 2], false));
     assert_eq!(restore(&snapshot, "held", &["--hold-cluster-version"]).code, 0);
-    assert_eq!(restored("held"), ([Some(4); 2], true));
+    assert_eq!(restored("held"), ([Some(8); 2], false));
     let store = format!("{}/member/snap/db", member.data_dir.display());
     restore(&store, "refused", &["--hold-cluster-version", "--skip-hash-check"])
-        .fails("has compressed values");
+        .fails("the previous release cannot read");
 }

@@ -58,9 +58,8 @@ pub struct Restore {
     /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
     #[arg(long)]
     allow_incomplete: bool,
-    /// Write the data directory in the older, uncompressed format, so that Quorate 0.1 can also
-    /// open it. Pass --hold-cluster-version to the server too, so that a rollback to 0.1 stays
-    /// possible
+    /// Write the data directory in the format of the previous release. Pass
+    /// --hold-cluster-version to the server too, so that a rollback to that release stays possible
     #[arg(long)]
     hold_cluster_version: bool,
     #[command(flatten)]

@@ -310,15 +310,6 @@ fn build(
     }
     let initial = (BOOT_INDEX, BOOT_TERM);
     let mut keyspaces = source.fill(&store)?;
-    if version < ClusterVersion::V2 && keyspaces.iter().any(Keyspace::is_compressed) {
-        probe("restore/compressed-store-refused-for-hold");
-        return Err(RestoreError::NoSource(
-            "the store file has compressed values, which release 0.1 cannot read. Restore a \
-             snapshot instead, or omit --hold-cluster-version"
-                .into(),
-        ));
-    }
-
     let (listed, replicas) = (source.listed()?, source.replicas()?);
     let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
     for keyspace in &mut keyspaces {

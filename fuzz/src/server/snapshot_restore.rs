@@ -67,7 +67,9 @@ fn restore(file: &[u8]) -> Result<Vec<Keyspace>, RestoreError> {
     let mut source: Source = backup::open(&disk_with(file), Path::new(PATH))?;
     let _ = (source.status(), source.missing(), source.warnings(), source.timestamp());
     let _ = (source.listed()?, source.replicas()?);
-    source.fill(&create_store(&MemDisk::new(1)))
+    let store = create_store(&MemDisk::new(1));
+    store.raise_format(quorate_storage::btree::FORMAT);
+    source.fill(&store)
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -15,11 +15,13 @@ use quorate_storage::btree::format_of;
 use tonic::Status;
 
 pub const HOLD: &str = "hold-cluster-version";
+/// The cluster version of the previous release.
+const PREVIOUS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 - 1);
 
-/// Checks that release 0.1 can open a new store if and only if the version `is_held`.
+/// Checks that the previous release can open a new store if and only if the version `is_held`.
 pub fn check_format(what: &str, disk: &MemDisk, is_held: bool) -> Checked {
     let format = disk.contents(STORE).and_then(|bytes| format_of(&bytes[..4096]));
-    let version = if is_held { ClusterVersion::V1 } else { ClusterVersion::LATEST };
+    let version = if is_held { PREVIOUS } else { ClusterVersion::LATEST };
     ensure!(
         format == Some(version.store_format()),
         "operator-state",
@@ -54,13 +56,13 @@ impl Operator {
         if down != host && self.world.with(host, |machine| machine.flags.contains_key(HOLD)) {
             self.backup.end_coverage();
             self.world.kill(down, self.chance(2));
-            self.check_version(host, "while it is held", ClusterVersion::V1).await?;
+            self.check_version(host, "while it is held", PREVIOUS).await?;
             let answer = self.client.attempt(finalize(self.client.channel(host))).await;
             let error = answer.err().map(|status| status.message().to_owned());
             is_refused("finalizing with a member down", error, &format!("m{down}"))?;
             self.start(down).await?;
             self.recover("a refused finalization").await?;
-            self.check_version(host, "after a refused finalization", ClusterVersion::V1).await?;
+            self.check_version(host, "after a refused finalization", PREVIOUS).await?;
         }
         self.client.retry("finalize", &[host], finalize).await;
         for host in self.world.hosts() {

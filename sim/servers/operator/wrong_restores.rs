@@ -93,15 +93,15 @@ impl Operator {
         let over_wal = RestoreConfig { wal_dir: Some("/old/wal".into()), ..config.clone() };
         check_refused("over a WAL", &disk, FILE, &over_wal, "already contains member data")?;
 
-        // A store is copied as it is, so one in the newest format cannot be given the oldest.
+        // A store is copied as it is, so one in the newest format cannot be given an older one.
         let hold = RestoreOptions { hold_cluster_version: true, ..Default::default() };
         let elsewhere = RestoreConfig { data_dir: "/held".into(), wal_dir: None, ..config.clone() };
         let shared: Arc<dyn Disk> = Arc::new(intact);
         let error = backup::restore_file(&shared, Path::new(STORE), &hold, &elsewhere).err();
         is_refused(
-            "a restore of a compressed store for release 0.1",
+            "a restore of a store for the previous release",
             error.map(|it| it.to_string()),
-            "has compressed values",
+            "the previous release cannot read",
         )?;
 
         let skip_revisions = 1 << self.client.draw(40);

@@ -1,5 +1,6 @@
 //! Damaged files on real processes: repair from peers, `scrub`, `salvage` and `member replace`.
 
+mod last_write;
 mod responses;
 mod rounds;
 mod salvage;
@@ -42,7 +43,7 @@ pub fn store(member: &Member) -> PathBuf {
     member.data_dir.join("member/snap/db")
 }
 
-fn segments(member: &Member) -> Vec<PathBuf> {
+pub fn segments(member: &Member) -> Vec<PathBuf> {
     let files = std::fs::read_dir(member.data_dir.join("member/wal")).expect("a WAL").flatten();
     let mut paths: Vec<_> =
         files.map(|it| it.path()).filter(|it| it.extension() == Some("wal".as_ref())).collect();

@@ -98,15 +98,19 @@ fn a_page_that_only_the_newest_checkpoint_has_is_rebuilt_from_the_wal() {
 }
 
 #[test]
-fn a_damaged_end_of_a_format_1_wal_is_listed_as_missing() {
-    let mut cluster = Cluster::start("salvage-tail", 1, &["--hold-cluster-version"]);
+fn a_damaged_end_of_the_wal_is_listed_as_missing() {
+    let mut cluster = filled("salvage-tail", 1);
     let member = &mut cluster.members[0];
     ok(member, &["put", "first", "value"]);
     member.kill();
     let segment = super::segments(member).pop().expect("a segment");
     let mut bytes = std::fs::read(&segment).expect("a segment");
-    let last = bytes.iter().rposition(|byte| *byte != 0).expect("a batch");
-    bytes[last] ^= 1;
+
+    // Damage both copies of the last batch, which face each other across the unused middle.
+    let middle = bytes.len() / 2;
+    let (batches, mirrors) = bytes.split_at_mut(middle);
+    *batches.iter_mut().rfind(|byte| **byte != 0).expect("a batch") ^= 1;
+    *mirrors.iter_mut().find(|byte| **byte != 0).expect("a mirror") ^= 1;
     std::fs::write(&segment, bytes).expect("a segment");
     let (output, _) = salvaged(member, &[]);
     assert!(output.stdout.contains("missing: possibly the last writes"), "{output:?}");

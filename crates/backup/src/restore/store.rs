@@ -314,6 +314,16 @@ impl StoreSource {
 
 impl RestoreSource for StoreSource {
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
+        // The rows are copied as they are, so they cannot be given an older format.
+        if self.applier.store().format() > store.format() {
+            probe("restore/newer-store-refused-for-hold");
+            return Err(RestoreError::NoSource(
+                "the store file has a format that the previous release cannot read. Restore a \
+                 snapshot instead, or omit --hold-cluster-version"
+                    .into(),
+            ));
+        }
+
         let groups: Vec<GroupId> = self.views().map(|(group, _)| group).collect();
         let mut keyspaces = Vec::new();
         for group in groups {

@@ -32,7 +32,7 @@ pub struct RestoreOptions {
     pub wal: WalSource,
     /// If set, the hash is checked concurrently with the restore. Otherwise it is checked first.
     pub background_hash: Option<BackgroundHash>,
-    /// Writes a data directory that release 0.1 can open, without compression.
+    /// Writes a data directory that the previous release can open.
     pub hold_cluster_version: bool,
 }
 

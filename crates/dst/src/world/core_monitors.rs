@@ -17,7 +17,6 @@ use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::repair::{
     RepairAction, RepairEvent, RepairMessage, StoreRepairJob, WalRepairJob,
 };
-use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{GroupId, LogIndex, NodeId};
 use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::store::StoreJob;
@@ -140,9 +139,8 @@ impl<A: Application> World<A> {
                 Effect::Log(WalJob::Repair(WalRepairJob::Discard(group, index))) => {
                     live.check_discard(m, *group, *index)?
                 }
-                // Each cluster version so far has introduced the WAL format of the same number.
                 &Effect::Log(WalJob::Repair(WalRepairJob::RaiseFormat(format))) => ensure!(
-                    live.root().version >= ClusterVersion(format),
+                    format <= live.root().version.wal_format(),
                     "rollback-lost",
                     "member {m} raises its WAL to format {format} at cluster version {}",
                     live.root().version

@@ -198,9 +198,9 @@ impl Recovery {
             config.store.cache_bytes as u64,
             has_peers || opener.may_block(),
         )?;
-        if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
+        if is_of_new_cluster(&applier.root(), &replicas) {
             probe("upgrade/new-cluster-prepared");
-            applier.prepare_version(config.core.upgrade.supported);
+            applier.prepare_version(config.core.upgrade.first_version());
         }
 
         let mut starts = Vec::new();
@@ -278,8 +278,8 @@ impl Recovery {
 }
 
 /// Returns whether this is an initial member of a new or restored cluster, and has no log entries
-/// yet. Such a member has never run an earlier release, so it need not allow a rollback to that
-/// release, and can switch to the newest store format at once.
+/// yet. Such a member has never run an earlier release, so it can switch to the store format of the
+/// cluster's first version at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
         // A member that was forced to stand alone may not have registered either.

@@ -181,6 +181,13 @@ pub struct UpgradeConfig {
     pub finalize_after_ms: u64,
 }
 
+impl UpgradeConfig {
+    /// Returns the cluster version for which an initial member of a new cluster prepares.
+    pub fn first_version(&self) -> ClusterVersion {
+        ClusterVersion::newest_unless(self.hold).min(self.supported)
+    }
+}
+
 impl Default for UpgradeConfig {
     fn default() -> UpgradeConfig {
         let finalize_after_ms = 24 * 60 * 60 * 1000;

@@ -82,7 +82,7 @@ pub struct Config {
     pub replace_after: Duration,
     /// Whether to raise the cluster version automatically once all members have supported a newer
     /// version for 24 hours. [`Node::finalize_upgrade`](crate::Node::finalize_upgrade) raises it
-    /// manually. Default: true.
+    /// manually. If false, a new cluster starts at the previous release's version. Default: true.
     pub auto_finalize_upgrade: bool,
     /// The maximum number of learners. The leader's setting applies. Default: 8.
     pub learners_max: usize,

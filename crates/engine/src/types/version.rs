@@ -24,15 +24,16 @@ impl ClusterVersion {
     pub const V4: ClusterVersion = ClusterVersion(4);
     /// The cluster version of Quorate 0.5. It adds version 8 of the store file format.
     pub const V5: ClusterVersion = ClusterVersion(5);
-    /// The cluster version of Quorate 0.6. It adds version 9 of the store file format.
+    /// The cluster version of Quorate 0.6. It adds version 9 of the store file format, and version 4 of
+    /// the WAL format.
     pub const V6: ClusterVersion = ClusterVersion(6);
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V6;
 
-    /// Returns the version at which a new cluster starts: `LATEST`, or `V1` if `is_held` is true.
-    /// `is_held` means that the operator has asked to keep the cluster version from being raised.
+    /// Returns the version at which a new or restored cluster starts: `LATEST`, or that of the
+    /// previous release if the operator holds the version to be able to roll back.
     pub fn newest_unless(is_held: bool) -> ClusterVersion {
-        if is_held { ClusterVersion::V1 } else { ClusterVersion::LATEST }
+        ClusterVersion(ClusterVersion::LATEST.0 - u32::from(is_held))
     }
 
     /// Returns the store file format of this cluster version. During an upgrade, each member
@@ -50,11 +51,13 @@ impl ClusterVersion {
     }
 
     /// Returns the WAL format that members switch to once this cluster version is in force.
-    pub(crate) fn wal_format(self) -> u32 {
+    #[doc(hidden)]
+    pub fn wal_format(self) -> u32 {
         match self {
             ClusterVersion::V1 => 1,
             ClusterVersion::V2 => 2,
-            _ => 3,
+            ClusterVersion::V3 | ClusterVersion::V4 | ClusterVersion::V5 => 3,
+            _ => 4,
         }
     }
 

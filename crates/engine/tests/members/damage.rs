@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::store_damage::voter_and_learner;
+use quorate_dst::world::cluster::erase_second_copy;
 use quorate_engine::boot::boot;
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::core::action::StopReason;
@@ -163,17 +164,19 @@ fn an_entry_that_is_torn_on_two_members_is_discarded() {
     assert!(ids.iter().all(|id| has(&cluster, *id, "b") && !has(&cluster, *id, "a")));
 }
 
-/// Returns a voter and a learner that both have the key `a`. The voter is stopped, and its copy
-/// looks like a torn write.
+/// Returns a voter and a learner that both have the key `a`. The voter is stopped, and both of its
+/// copies look like a torn write.
 fn only_voter_with_zeroed_tail() -> (Cluster, NodeId, NodeId) {
     let (mut cluster, voter, learner) = voter_and_learner();
     cluster.run_until("WAL format 2", 5_000, |it| it.member(voter).log.wal.has_mirrors());
     cluster.run(1_000);
     cluster.put(voter, ROOT, "a", &"x".repeat(3 * SECTOR_BYTES));
     cluster.step_until("the learner's copy", |cluster| has(cluster, learner, "a"));
-    let (path, bit) = bit_of(&cluster, voter, applied(&cluster, learner));
+    let wal = &cluster.member(voter).log.wal;
+    let (path, data) = wal.location_of(ROOT, applied(&cluster, learner)).expect("a written entry");
     cluster.crash(voter);
-    let sector = (bit / 8).next_multiple_of(SECTOR_BYTES as u64);
+    erase_second_copy(&cluster.disk_to_damage(voter), &path, &data);
+    let sector = data.start.next_multiple_of(SECTOR_BYTES as u64);
     cluster.disk_to_damage(voter).overwrite(path, sector, &[0; SECTOR_BYTES]);
     (cluster, voter, learner)
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use quorate_dst::world::live_member::CLUSTER;
+use quorate_engine::ClusterVersion;
 use quorate_engine::boot::{boot, force_new_cluster};
 
 fn with_history() -> Cluster {
@@ -82,12 +83,12 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
 
 #[test]
 fn a_survivor_that_never_registered_can_still_be_rolled_back() {
-    let mut old = Cluster::new(3, 1, |config| config.core.upgrade.hold = true);
+    let mut old = Cluster::new(3, 1, |config| config.core.upgrade.supported = ClusterVersion::V1);
     let id = old.ids()[0];
     old.crash(id);
     let (disk, mut config) = (old.disk(id).fork(), old.nodes[&id].config.clone());
     force_new_cluster::stand_alone(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
-    config.core.upgrade.hold = false;
+    config.core.upgrade.supported = ClusterVersion::LATEST;
     let member = boot(dyn_disk(&disk), config).unwrap();
-    assert_eq!(member.state.applier.prepared_version(), quorate_engine::ClusterVersion::V1);
+    assert_eq!(member.state.applier.prepared_version(), ClusterVersion::V1);
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use quorate_dst::world::cluster::applier::checkpoint;
+use quorate_dst::world::cluster::erase_second_copy;
 use quorate_engine::boot::BootError;
 use quorate_engine::boot::force_new_cluster::caught_up;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
@@ -10,11 +11,13 @@ fn next_index(cluster: &Cluster, id: NodeId) -> LogIndex {
     cluster.applier(id).meta(GROUP).unwrap().applied.next()
 }
 
-/// Cuts the power. Everything that was written reaches the disk, but entry `index` is damaged.
+/// Cuts the power. Everything that was written reaches the disk, but entry `index` is damaged in
+/// every copy.
 fn crash_and_damage(cluster: &mut Cluster, id: NodeId, group: GroupId, index: LogIndex) {
     let (path, data) = cluster.member(id).log.wal.location_of(group, index).unwrap();
     let plan = CrashPlan { mode: CrashMode::All, torn: false };
     let disk = cluster.disk_to_damage(id).fork_crashed(plan);
+    erase_second_copy(&disk, &path, &data);
     disk.flip_bit(path, data.start * 8);
     cluster.crash(id);
     cluster.slot(id).disk = disk;

@@ -35,6 +35,17 @@ fn a_new_cluster_gets_the_newest_version_by_itself() {
 }
 
 #[test]
+fn a_new_cluster_that_is_held_gets_the_version_of_the_previous_release() {
+    let previous = ClusterVersion(LATEST.0 - 1);
+    let mut cluster = Cluster::settled(3, 1, |config| config.core.upgrade.hold = true);
+    cluster.stall(25 * HOUR_MS);
+    cluster.run(5_000);
+
+    assert_eq!(versions(&cluster), [previous; 3]);
+    assert_eq!(formats(&cluster), [previous.store_format(); 6]);
+}
+
+#[test]
 fn a_newer_leader_completes_the_finalization_that_an_older_member_began() {
     let mut cluster = Cluster::upgraded(|_, _| {});
     cluster.ids().into_iter().for_each(|id| cluster.restart_with(id, LATEST));

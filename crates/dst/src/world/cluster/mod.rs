@@ -5,10 +5,12 @@ mod fixtures;
 mod members;
 mod requests;
 mod script;
+mod second_copy;
 
 pub use members::KeyValue;
 pub use members::{STEP_MS, TestCluster, Tune, dyn_disk, group_ids, new_config, url};
 pub use script::{Intercepted, Node, Script, carries};
+pub use second_copy::erase_second_copy;
 
 use crate::job::Job;
 use crate::kit::invariants::{EVERY_RULE, with_rule_disabled};

@@ -11,7 +11,7 @@ use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::{MS, Plan, pick};
-use crate::world::cluster::Cluster;
+use crate::world::cluster::{Cluster, erase_second_copy};
 use crate::world::live_member::WAL_DIR;
 use crate::world::slot::initial_member_id;
 use crate::world::{Application, Slot, World};
@@ -48,15 +48,18 @@ const REMINDER_MS: u64 = 5_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Case {
-    /// The last write looks torn on every voter.
+    /// The last write looks torn on every voter. A sole voter has a second copy of it.
     TornEverywhere,
-    /// The same, and at first one member has no space to discard the write.
+    /// Both of a sole voter's copies look torn, as they can after a power failure during the write.
+    BothCopiesTorn,
+    /// It looks torn on every voter, and at first one member has no space to discard the write.
     TornOnFullDisk,
-    /// The same, but the write is large, and so was marked as complete after its sync.
+    /// It looks torn on every voter, but is large, and so was marked as complete after its sync.
     LargeTorn,
     /// A bit of a large last write is flipped on every voter, and the mark is lost.
     LargeFlipped,
-    /// A bit of the last write is flipped on every voter, which no power failure explains.
+    /// A bit of the last write is flipped on every voter, which no power failure explains. A sole
+    /// voter loses its second copy too.
     FlippedEverywhere,
     /// The same in the WAL format of cluster version 1.
     FlippedAtVersion1,
@@ -64,10 +67,12 @@ enum Case {
     GoodCopyReturns,
     /// The same, but that member is lost.
     GoodCopyLost,
-    /// The last write looks torn on the only voter, and its learner starts late.
+    /// Both of the only voter's copies look torn, and its learner starts late.
     LearnerReturns,
     /// The same, but the learner is lost.
     LearnerLost,
+    /// The same, but the voter's second copy is intact.
+    LearnerNotNeeded,
     /// A write that only one member has is damaged, and that member leads when it finds out.
     UnreplicatedOnLeader,
     /// Such a write reaches the follower just after that has answered that it has no copy.
@@ -81,10 +86,11 @@ enum Case {
 }
 
 /// Each case, with the number of members.
-const CASES: [(Case, usize); 21] = [
+const CASES: [(Case, usize); 23] = [
     (Case::TornEverywhere, 1),
     (Case::TornEverywhere, 2),
     (Case::TornEverywhere, 3),
+    (Case::BothCopiesTorn, 1),
     (Case::FlippedEverywhere, 1),
     (Case::FlippedEverywhere, 3),
     (Case::FlippedAtVersion1, 1),
@@ -98,6 +104,7 @@ const CASES: [(Case, usize); 21] = [
     (Case::LargeFlipped, 3),
     (Case::LearnerReturns, 2),
     (Case::LearnerLost, 2),
+    (Case::LearnerNotNeeded, 2),
     (Case::UnreplicatedOnLeader, 2),
     (Case::CopyArrivesLate, 2),
     (Case::OldCopyAfterFullStop, 3),
@@ -128,6 +135,11 @@ fn set_zone(zone: Option<&str>) -> ClusterCommand {
 
 /// Damages the entry whose data is at `data` in the WAL segment `path`.
 fn damage(case: Case, disk: &MemDisk, path: &Path, data: Range<u64>) {
+    use Case::{BothCopiesTorn, FlippedEverywhere, LearnerLost, LearnerReturns};
+    if matches!(case, BothCopiesTorn | FlippedEverywhere | LearnerReturns | LearnerLost) {
+        erase_second_copy(disk, path, &data);
+    }
+
     let sector = SECTOR_BYTES as u64;
     if !matches!(case, Case::FlippedEverywhere | Case::FlippedAtVersion1 | Case::LargeFlipped) {
         let torn_bytes = (data.start + 16).next_multiple_of(sector) - data.start;
@@ -161,9 +173,13 @@ impl<M: StateMachine> Trial<M> {
             faults: BTreeMap::new(),
             ..Plan::clone(&world.plan)
         };
+        let version = match case {
+            Case::FlippedAtVersion1 => ClusterVersion::V1,
+            _ => ClusterVersion::LATEST,
+        };
         let slots = (0..members).map(|m| {
             let Slot::<A> { mut setup, incarnation, disk, .. } = Slot::of_initial_member(&plan, m);
-            setup.binary.hold = case == Case::FlippedAtVersion1;
+            setup.binary.supported = version;
             (setup, incarnation, disk)
         });
         let cluster = Cluster::beside(
@@ -192,7 +208,6 @@ impl<M: StateMachine> Trial<M> {
             return trial.wipe();
         }
         trial.write(Some(FIRST))?;
-        let version = ClusterVersion::newest_unless(case == Case::FlippedAtVersion1);
         for _ in 0..ELECTIONS_MAX {
             let is_ready = (0..members).all(|m| trial.cluster.live(m).root().version == version);
             trial.pass(plan.election_us() + SCAN_MS * MS)?;
@@ -203,7 +218,9 @@ impl<M: StateMachine> Trial<M> {
         match case {
             Case::OldCopyAfterFullStop | Case::OldCopyMeetsStalePeer => trial.revert(),
             Case::UnreplicatedOnLeader | Case::CopyArrivesLate => trial.damage_unreplicated_write(),
-            Case::LearnerReturns | Case::LearnerLost => trial.damage_only_voter(),
+            Case::LearnerReturns | Case::LearnerLost | Case::LearnerNotNeeded => {
+                trial.damage_only_voter()
+            }
             _ => trial.damage_last_write(),
         }
     }
@@ -354,6 +371,9 @@ impl<M: StateMachine> Trial<M> {
             return self.accept_loss(damaged);
         }
         self.start(0..1)?;
+        if members == 1 && matches!(self.case, Case::TornEverywhere | Case::LargeFlipped) {
+            return self.expect_value(0..1, LAST);
+        }
         if self.case == Case::TornOnFullDisk {
             self.cluster.with(|world| world.block_overwrites(0))?;
         }
@@ -386,8 +406,10 @@ impl<M: StateMachine> Trial<M> {
         self.stop_after_last_write(1)?;
         self.start(0..1)?;
         self.pass(self.cluster.world.plan.election_us() * 5 / 4)?;
-        if self.case == Case::LearnerLost {
-            return self.expect_value(0..1, FIRST);
+        match self.case {
+            Case::LearnerLost => return self.expect_value(0..1, FIRST),
+            Case::LearnerNotNeeded => return self.expect_value(0..1, LAST),
+            _ => {}
         }
         self.start(1..2)?;
         self.expect_value(0..2, LAST)

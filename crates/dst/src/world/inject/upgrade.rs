@@ -248,8 +248,8 @@ impl<A: Application> World<A> {
             }
         }
         if self.chaos.roster.root.version <= supported {
-            // Each cluster version so far has introduced the WAL format of the same number.
-            let is_too_new = |it: &[u8]| has_mirrors(it) && segment_format(it) > supported.0;
+            let is_too_new =
+                |it: &[u8]| has_mirrors(it) && segment_format(it) > supported.wal_format();
             let is_new = |path: &PathBuf| {
                 path.starts_with(WAL_DIR)
                     && slot.disk.contents(path).is_some_and(|it| is_too_new(&it))
@@ -363,7 +363,8 @@ impl<A: Application> World<A> {
     }
 
     /// Called when member `m` has started. An initial member of a cluster in which no member has
-    /// registered yet may prepare for its newest version, unless it holds the version.
+    /// registered yet may prepare for its newest version, or for the previous release's if it holds
+    /// the version.
     pub fn permit_first_version(&mut self, m: usize) {
         let (root, config) = (self.live(m).root(), self.live(m).member.core.config().upgrade);
         let log = self.checkers.safety.synced_log(self.slots[m].node, GroupId::ROOT);
@@ -373,8 +374,9 @@ impl<A: Application> World<A> {
         let applied = self.live(m).member.core.status(GroupId::ROOT).map(|it| it.applied);
         let is_new = root.members.values().all(|it| it.incarnation.is_none())
             && last <= applied.max(Some(self.live(m).applied(GroupId::ROOT)));
-        if m < self.plan.members && is_new && !config.hold {
-            self.chaos.upgrades.permit(m, config.supported);
+        if m < self.plan.members && is_new {
+            let newest = ClusterVersion(NEW.0 - u32::from(config.hold));
+            self.chaos.upgrades.permit(m, config.supported.min(newest));
         }
 
         // A restore writes the newest format. A torn meta page hides that until the next checkpoint.
