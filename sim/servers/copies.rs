@@ -1,11 +1,14 @@
 //! Any subset of the members is cloned, wiped, or reverted to a disk image. The members that have
 //! the acknowledged writes must keep running and keep those writes, and no other may serve without
-//! them once the two sides are in contact.
+//! them once the two sides are in contact. The same holds after a restore that misses some members,
+//! and for a member with a forgotten `--force-new-cluster`.
 //!
 //! The scenario has a cluster of three or five members, and as many spare machines for the clones.
 
+use super::flags::TOKEN;
 use super::launch::{initial_cluster, peer_url};
 use super::lost_disk::REACHED_US;
+use super::operator::files::put_file;
 use super::retry::Client;
 use super::rpc::Channel;
 use super::world::{Role, World};
@@ -15,11 +18,15 @@ use pb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::quorate::KeyspaceCreateRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::backup::{self, RestoreOptions};
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::member::RestoreConfig;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::cluster::membership::member_id;
 use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::types::{Incarnation, Member};
 use std::path::Path;
 use std::sync::Arc;
 use tonic::Status;
@@ -92,10 +99,12 @@ impl Scenario<'_> {
             self.put(&[host], "first").await;
         }
         self.world.pause_us(REMEMBERED_US).await;
-        match self.client.draw(8) {
+        match self.client.draw(10) {
             0 | 1 => self.clone_running_members().await,
             2 => self.clone_stopped_member().await,
             3 => self.revert_without_history().await,
+            4 => self.restore_one_member().await,
+            5 => self.forget_force_flag().await,
             _ => self.wipe_and_revert().await,
         }
     }
@@ -227,6 +236,87 @@ impl Scenario<'_> {
         self.restart(&stopped);
         world.pause_us(2 * REMEMBERED_US).await;
         self.check_none_serves_less().await
+    }
+
+    /// Every disk is lost, and only the first member is restored. The others start empty, before or
+    /// after it.
+    async fn restore_one_member(&self) -> Checked {
+        let (world, missed) = (self.world, &self.members[1..]);
+        let mut fates = vec![Fate::Wiped; self.members.len()];
+        fates[0] = Fate::Intact;
+        self.cause_outage(&fates, false).await;
+        let restored = self.restored_disk();
+        world.with(0, |machine| machine.disk = restored);
+
+        let has_run = self.chance(2);
+        if has_run {
+            self.restart(missed);
+            self.put(missed, "other").await;
+        }
+        self.restart(&[0]);
+        world.pause_us(self.client.draw(2 * SECOND)).await;
+        if !has_run {
+            self.restart(missed);
+        }
+        world.pause_us(REACHED_US).await;
+        world.recorder.mattered(Fault::Copies);
+        self.check_running(&[0])?;
+        self.check_exited(missed, "")?;
+
+        // The verdict must hold without its witness.
+        if has_run {
+            world.kill(0, false);
+            self.restart(missed);
+            world.pause_us(REMEMBERED_US).await;
+            self.check_exited(missed, "initial state mismatch")?;
+        }
+        self.check_survivor_has(0, PRECIOUS).await
+    }
+
+    /// Returns a disk on which the first member is restored from its own files, under the old token
+    /// or a new one.
+    fn restored_disk(&self) -> MemDisk {
+        let (old, disk) = (self.image(0), MemDisk::new(self.client.draw(u64::MAX)));
+        for path in old.files() {
+            let relative = path.strip_prefix("/").expect("the path is absolute");
+            let contents = old.contents(&path).expect("the file is listed");
+            put_file(&disk, &Path::new("/old").join(relative), &contents);
+        }
+
+        let token = if self.chance(2) { TOKEN } else { "restored" };
+        let member = |host: &usize| {
+            let peer_urls = vec![peer_url(*host)];
+            let id = member_id(&peer_urls, token, None);
+            Member { id, name: format!("m{host}"), peer_urls, ..Member::default() }
+        };
+        let members = self.members.iter().map(member).collect();
+        let incarnation = Incarnation(self.client.draw(u64::MAX) | 1);
+        let mut config = RestoreConfig::new("/data", members, member(&0).id, incarnation);
+        config.wal.segment_bytes = self.world.plan.segment_bytes;
+
+        let options = RestoreOptions { skip_hash_check: true, ..Default::default() };
+        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        backup::restore_file(&shared, Path::new("/old/data/member/snap/db"), &options, &config)
+            .expect("the member's files are intact");
+        disk
+    }
+
+    /// A member that lacks a write starts first after a power failure, and still has the flag.
+    async fn forget_force_flag(&self) -> Checked {
+        let (world, others) = (self.world, &self.members[1..]);
+        world.recorder.fired(Fault::Copies);
+        self.set_flag(0, "force-new-cluster", "true");
+        self.restart(&[0]);
+        self.put(&[0], "other").await;
+        world.kill(0, true);
+
+        self.put(others, PRECIOUS).await;
+        others.iter().for_each(|host| world.kill(*host, true));
+        self.restart(&[0]);
+        world.pause_us(REACHED_US).await;
+        self.restart(others);
+        world.recorder.mattered(Fault::Copies);
+        self.check_all_serve().await
     }
 
     /// Before cluster version 4, only Raft can notice that a majority was reverted.

@@ -53,6 +53,9 @@ pub fn peer_url(host: usize) -> String {
     format!("http://{}", address(host))
 }
 
+/// The `--initial-cluster-token` of the cluster under test.
+pub const TOKEN: &str = "ours";
+
 /// Returns the value of `--initial-cluster` for the first `members` machines.
 pub fn initial_cluster(members: usize) -> String {
     let each = (0..members).map(|host| format!("m{host}={}", peer_url(host)));
@@ -67,7 +70,7 @@ pub fn parse(
     extra: Flags,
 ) -> (Config, Extras) {
     let client_url = format!("http://{}", authority(host));
-    let token = if role == Role::Foreign { "another" } else { "ours" };
+    let token = if role == Role::Foreign { "another" } else { TOKEN };
     let mut flags = Flags::from([
         ("name", format!("m{host}")),
         ("data-dir", "/data".to_string()),

@@ -2,6 +2,7 @@
 //! for the whole member and for each keyspace.
 
 use super::handle::RequestLimits;
+use super::initial_state::EMPTY;
 use super::keyspace_limits::KeyspaceLimiter;
 use super::logins::AuthChanges;
 use super::long_reads::LongReadQueue;
@@ -20,6 +21,8 @@ use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::repair::RepairEvent;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::{Frontend, Observation};
+use quorate_engine::transport::Roster;
+use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::codec::command::decode_proposal;
 use quorate_kv::mvcc::is_simple_write;
 use quorate_kv::mvcc::{Keyspace, KeyspaceView};
@@ -82,7 +85,7 @@ impl KvFrontend {
             failover: Default::default(),
             shared: Default::default(),
             eviction_delay_ms: CheckpointPolicy::default().fold_ms,
-            was_restored: false,
+            initial_state: None,
             lost_writes: Mutex::default(),
             long_reads: LongReadQueue::default(),
             upkeep: Notify::new(),
@@ -101,7 +104,12 @@ impl Frontend for KvFrontend {
     type Summary = GroupStats;
 
     fn was_restored(shared: &Shared) -> bool {
-        shared.frontend.was_restored
+        shared.frontend.initial_state.is_some_and(|state| state != EMPTY)
+    }
+
+    fn missed_restore(shared: &Shared, roster: &Roster) -> bool {
+        shared.frontend.initial_state == Some(EMPTY)
+            && Fingerprint::in_version(&roster.server_version).is_some_and(|state| state != EMPTY)
     }
 
     fn authenticates_clients(shared: &Shared) -> Option<bool> {

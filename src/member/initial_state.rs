@@ -26,7 +26,7 @@ use std::path::Path;
 
 const FILE: &str = "member/initial-state";
 /// The fingerprint of a cluster that was bootstrapped without data.
-pub(super) const EMPTY: Fingerprint = Fingerprint(0x599e_7376_5ff9_2ec1);
+pub(crate) const EMPTY: Fingerprint = Fingerprint(0x599e_7376_5ff9_2ec1);
 
 /// Returns the fingerprint (hash) of the data that this member started from, as recorded in the
 /// data directory. If none is recorded and no entry has been applied yet, computes one from the

@@ -51,6 +51,7 @@ use handle::RequestLimits;
 use keyspace_limits::KeyspaceLimiter;
 use long_reads::LongReadQueue;
 use quorate_engine::runtime::wake_queue::WakeQueue;
+use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::mvcc::Keyspace;
 use quorate_kv::types::{ClusterId, GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
@@ -93,8 +94,8 @@ pub struct KvFrontend {
     /// Idle time after which a keyspace is evicted from memory; a copy of
     /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,
-    /// Whether the cluster began with data.
-    was_restored: bool,
+    /// The hash of the data that the cluster began with, if it is known.
+    initial_state: Option<Fingerprint>,
     lost_writes: Mutex<Option<lost_writes::LostWrites>>,
     pub long_reads: LongReadQueue,
     /// Wakes the watch maintenance task. That task sleeps when it has nothing to check: no watch

@@ -87,7 +87,7 @@ async fn opening(
     let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
     let frontend = KvFrontend {
         observer: config.observer,
-        was_restored: fingerprint.is_some_and(|state| state != initial_state::EMPTY),
+        initial_state: fingerprint,
         lost_writes: Mutex::new(Some(lost_writes)),
         eviction_delay_ms,
         computing: Semaphore::new(computing_max(io.tasks.cores())),

@@ -79,6 +79,9 @@ pub(super) fn refused(options: &Options, refusal: Refusal) -> StartError {
         Refusal::Superseded { node, peers, has_data } => {
             StartError::AlreadyBootstrapped(superseded(options, node, &peers, has_data))
         }
+        Refusal::RestoreMissed { peers, has_data } => {
+            StartError::Identity(restore_missed(options, &peers, has_data))
+        }
     }
 }
 
@@ -185,6 +188,32 @@ fn superseded(options: &Options, node: NodeId, peers: &[String], has_data: bool)
         );
     }
     text
+}
+
+fn restore_missed(options: &Options, peers: &[String], has_data: bool) -> String {
+    let dir = options.boot.data_dir.display();
+    let restored = format!(
+        "the initial member at {} was restored from a backup",
+        peers.join(", ").escape_debug()
+    );
+
+    if !has_data {
+        return format!(
+            "initial state mismatch: {restored}, but the data directory {dir} is empty. Correct \
+             --data-dir, or restore every member from the same file with the same options. If this \
+             member was added to that cluster, start it with --initial-cluster-state existing. To \
+             start an empty cluster instead, first stop the restored members and move their data \
+             directories away"
+        );
+    }
+    format!(
+        "initial state mismatch: {restored}, but this member started empty. Move {dir} away, and \
+         restore every member from the same file with the same options. Keep the moved directory: \
+         it has any writes that this member acknowledged (see docs/recovery/copies.md). To continue \
+         without the restored data instead, stop the restored members, move their data directories \
+         away, and delete {dir}/{}",
+        probation::FILE
+    )
 }
 
 fn not_added(config: &ClusterOptions, roster: &Roster, has_others: bool) -> String {
@@ -367,7 +396,7 @@ mod tests {
             (wrong, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.2:2"]),
             (moved, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.3:9"]),
             (ALL, &taken, ["already been bootstrapped", "member 3", "add it again"]),
-            (ALL, &newer, ["incompatible with current running cluster", "version is 6", "1 to 5"]),
+            (ALL, &newer, ["incompatible with current running cluster", "version is 7", "1 to 6"]),
             (ALL, &learners, ["too many learner members", "--max-learners", "the cluster has 2"]),
         ] {
             let error = assigned(cluster, roster).expect_err(parts[1]);

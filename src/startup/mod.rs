@@ -186,12 +186,18 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
     if let Some(peers) = decision.ask {
         options.start.ask_peers = peers;
     }
-    if let Some(fingerprint) = decision.fingerprint {
+    // A single member computes no fingerprint, but must know whether it started empty.
+    let is_new_alone =
+        matches!(&decision.bootstrap, Bootstrap::New { members, .. } if members.len() == 1);
+    if let Some(fingerprint) = decision.fingerprint.or(is_new_alone.then_some(initial_state::EMPTY))
+    {
         initial_state::record(&*io.disk, &data_dir, boot.core.incarnation, fingerprint)
             .map_err(|error| StartError::boot(error, &data_dir))?;
     }
     if options.force_new_cluster {
         force_new_cluster(io, &boot).await?;
+    } else {
+        force_new_cluster::allow_again(io, &boot)?;
     }
     let running = start::open(io, boot, options.start).await.map_err(|error| match error {
         OpenError::Boot(error) => StartError::recovery(error, &options.boot),

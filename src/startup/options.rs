@@ -1,6 +1,7 @@
 //! The options for starting a member: the server's flags as plain values.
 
 use super::inspect::Location;
+use crate::member::initial_state;
 use crate::member::start::StartConfig;
 use quorate_engine::cluster::membership;
 use quorate_engine::runtime::startup::{Names, Settings};
@@ -21,7 +22,7 @@ pub struct Options {
     /// etcd's default data directory, if `--data-dir` is not set (`Location::fallback_data_dir`).
     pub fallback_data_dir: Option<PathBuf>,
     /// Whether to make this member the only member of its cluster, unless another member is
-    /// reachable.
+    /// reachable or the previous start had this option too.
     pub force_new_cluster: bool,
     pub start: StartConfig,
 }
@@ -43,6 +44,7 @@ impl Options {
             expects_calls: joined(&cluster.advertise_peer_urls) != DEFAULT_PEER_URL,
             learners_max: self.boot.core.learners_max,
             election_ms: self.boot.core.election_ms(),
+            empty_state: Some(initial_state::EMPTY),
             ..Settings::default()
         }
     }

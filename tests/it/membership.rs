@@ -577,8 +577,11 @@ fn a_survivor_forces_a_new_cluster_which_grows_again() {
     assert_eq!(list(&ctl).len(), 3);
     assert!(cluster.members[2].log_text().contains("--force-new-cluster is ignored"));
     ctl.ok(&["put", "k40", "acknowledged"]);
-    // The other two members are permanently lost.
+    // The other two members are permanently lost. The log has said how to make the flag act again.
     cluster.members.iter_mut().for_each(Member::kill);
+    let record = cluster.members[2].data_dir.join("member/forced");
+    cluster.members[2].wait_for_log(&["is ignored", &format!("delete {}", record.display())]);
+    std::fs::remove_file(record).expect("the start has left its record");
     cluster.members[2].start();
     cluster.members[2].wait_until_serving();
     let ctl = cluster.members[2].ctl();
@@ -592,12 +595,17 @@ fn a_survivor_forces_a_new_cluster_which_grows_again() {
         assert_eq!(keys(&cluster.members[at].ctl()), 41);
     }
     started(&ctl, 3);
-    // Leaving `--force-new-cluster` on the command line does no harm at the next restart.
+
+    // The flag is forgotten, and after a power failure its member starts first, without a write.
     stop(&mut cluster.members[2]);
+    cluster.members[3].wait_until_serving();
+    cluster.members[3].ctl().ok(&["put", "k41", "acknowledged"]);
+    cluster.members.iter_mut().for_each(Member::kill);
     cluster.members[2].start();
+    cluster.members[2].wait_for_log(&["--force-new-cluster is ignored", "acts only once"]);
+    cluster.members[3..].iter_mut().for_each(Member::start);
     cluster.members[2].wait_until_serving();
-    assert_eq!(list(&ctl).len(), 3);
-    ctl.ok(&["put", "k41", "acknowledged"]);
+    assert_eq!((list(&ctl).len(), keys(&ctl)), (3, 42));
 }
 
 #[requires(etcdctl)]

@@ -2,7 +2,9 @@
 //! something else. `src/startup/tests` covers the full table of startup decisions on in-memory
 //! disks.
 
-use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, free_port};
+use crate::harness::{
+    Cluster, CommandOutput, Member, TempDir, WAIT_TIMEOUT, etcd_server, free_port,
+};
 use crate::keyspaces::{ctl, ok, tool};
 use crate::membership::leader;
 use crate::runbook::linked;
@@ -98,13 +100,14 @@ fn a_wal_dir_that_differs_from_the_restore_or_the_last_start_is_refused() {
 
 #[test]
 fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
-    // Keep the WAL in one segment: raising the cluster version would start another.
-    let mut cluster = Cluster::start("verdicts", 1, &["--hold-cluster-version"]);
+    let mut cluster = Cluster::start("verdicts", 1, &[]);
     let member = &mut cluster.members[0];
     let (wal, aside) = (member.data_dir.join("member/wal"), cluster.dir.path().join("aside"));
-    let segment = wal.join("0000000000000001.wal");
+    // Raising the cluster version starts the segment that takes all further writes.
+    member.wait_for_log(&["raised the cluster version"]);
     ok(member, &["put", "k", "first"]);
     member.kill();
+    let segment = crate::damage::segments(member).pop().expect("a segment");
     let old = std::fs::read(&segment).expect("a segment");
     std::fs::rename(&wal, &aside).expect("moved");
     refused(member, "there is no WAL in");
@@ -120,7 +123,8 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
 
     // Simulate a torn WAL write after a power failure: its first sector is missing, but its second
     // reached the disk.
-    let used = current.iter().rposition(|byte| *byte != 0).expect("a batch");
+    let batches = &current[..current.len() / 2];
+    let used = batches.iter().rposition(|byte| *byte != 0).expect("a batch");
     current[used + 512..used + 1024].fill(0xab);
     std::fs::write(&segment, current).expect("written");
     let verify = |member: &Member| tool("quorateutl", &["verify", text(&member.data_dir)]);
@@ -217,8 +221,8 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     starts_with_value(first, "right");
 
     let bumped: &[&str] = &["--bump-revision=10", "--mark-compacted"];
-    for source in [Some((&wrong, &[][..])), Some((&right, bumped)), None] {
-        source.inspect(|(file, extra)| restore(&ours, odd, file, extra));
+    for (file, extra) in [(&wrong, &[][..]), (&right, bumped)] {
+        restore(&ours, odd, file, extra);
         odd.start();
         odd.wait_for_log(&["initial state mismatch", "restore every member from the same file"]);
         first.wait_for_log(&["initial state mismatch"]);
@@ -237,6 +241,102 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     starts_with_value(odd, "right");
     assert_eq!(ok(odd, &["alarm", "list"]), "");
     assert!(!ctl(odd, &["diagnose"]).stdout.contains("mismatch"));
+}
+
+/// Asserts that the member exits, because it started empty beside a restored one.
+#[track_caller]
+fn gives_way_to_restore(member: &mut Member) {
+    assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
+    member.wait_for_log(&["was restored from a backup", "restore every member from the same file"]);
+    std::fs::remove_file(&member.log).expect("removed");
+}
+
+#[test]
+fn empty_members_give_way_to_a_restored_one_in_any_order() {
+    let backups = TempDir::new("missed-backup");
+    let [file] = snapshots(backups.path(), ["restored"]);
+
+    // The empty members have the token `it`.
+    for token in ["it", "another"] {
+        let mut cluster = Cluster::prepare("missed", 3, &[]);
+        let (restored, missed) = cluster.members.split_first_mut().expect("there are three");
+        restored.set_flag("--initial-cluster-token", token);
+        restore(&linked("etcdutl"), restored, &file, &[]);
+
+        missed.iter_mut().for_each(Member::start);
+        missed[0].wait_until_serving();
+        ok(&missed[0], &["put", "k", "too early"]);
+        restored.start();
+        missed.iter_mut().for_each(gives_way_to_restore);
+
+        // They stay stopped without the restored member, and keep their files.
+        restored.kill();
+        missed[0].start();
+        gives_way_to_restore(&mut missed[0]);
+        std::fs::remove_dir_all(&missed[0].data_dir).expect("the files are kept");
+
+        std::fs::remove_file(&restored.log).expect("removed");
+        restored.start();
+        restored.wait_for_log(&["prober detected unhealthy status"]);
+        missed[0].start();
+        gives_way_to_restore(&mut missed[0]);
+        assert!(!missed[0].data_dir.join("member").exists());
+
+        missed[0].set_flag("--initial-cluster-token", token);
+        restore(&linked("etcdutl"), &missed[0], &file, &[]);
+        starts_with_value(&mut missed[0], "restored");
+    }
+}
+
+#[test]
+fn an_empty_first_member_gives_way_to_its_restored_peers() {
+    let mut cluster = Cluster::prepare("missed-first", 2, &[]);
+    let [file] = snapshots(cluster.dir.path(), ["restored"]);
+    let [first, second] = &mut cluster.members[..] else { unreachable!("there are two") };
+    restore(&linked("etcdutl"), second, &file, &[]);
+
+    // As with kubeadm, the first member's flags list only itself.
+    first.set_flag("--initial-cluster", &first.initial());
+    first.start();
+    first.wait_until_serving();
+    second.start();
+    gives_way_to_restore(first);
+}
+
+#[test]
+fn a_restored_member_does_not_stop_a_cluster_that_has_seen_it() {
+    let mut cluster = Cluster::start("restored-alone", 3, &[]);
+    let [file] = snapshots(cluster.dir.path(), ["restored"]);
+    let (odd, others) = cluster.members.split_first_mut().expect("there are three");
+    odd.kill();
+    std::fs::remove_dir_all(&odd.data_dir).expect("removed");
+    restore(&linked("etcdutl"), odd, &file, &[]);
+
+    odd.start();
+    assert!(!odd.wait_for_exit(WAIT_TIMEOUT).success());
+    for member in others {
+        member.wait_until_serving();
+        ok(member, &["put", "k", "v"]);
+    }
+}
+
+#[test]
+fn force_new_cluster_acts_again_only_after_a_start_without_it() {
+    let mut cluster = Cluster::start("force-once", 1, &["--force-new-cluster"]);
+    let member = &mut cluster.members[0];
+    ok(member, &["put", "k", "v"]);
+    let peer_urls = format!("--peer-urls=http://127.0.0.1:{}", free_port());
+    ok(member, &["member", "add", "m2", "--learner", &peer_urls]);
+
+    let flag = member.args.pop().expect("the flag is the last argument");
+    for (has_flag, members) in [(true, 2), (true, 2), (false, 2), (true, 1)] {
+        member.kill();
+        member.args.retain(|arg| *arg != flag);
+        member.args.extend(has_flag.then(|| flag.clone()));
+        starts_with_value(member, "v");
+        assert_eq!(ok(member, &["member", "list"]).lines().count(), members);
+    }
+    member.wait_for_log(&["acts only once", "start this member once without the flag"]);
 }
 
 #[test]

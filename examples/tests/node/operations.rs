@@ -126,6 +126,25 @@ async fn groups_on_other_members_are_named_and_restored_from_their_backups() {
 }
 
 #[tokio::test]
+async fn force_new_cluster_acts_again_only_after_a_start_without_it() {
+    let (dir, urls) = (TempDir::new("force-once"), [free_url()]);
+    let config = dir.configs(&urls).remove(0);
+    stop_all(start_all_of::<Machine>(std::slice::from_ref(&config)).await).await;
+
+    for (is_forced, members) in [(true, 1), (true, 2), (true, 2), (false, 2), (true, 1)] {
+        if is_forced {
+            Node::<Machine>::force_new_cluster(&config).unwrap();
+        }
+        let node = Node::<Machine>::start(config.clone()).await.unwrap();
+        assert_eq!(settle(async || node.members().await).await.unwrap().len(), members);
+        if members == 1 {
+            settle(async || node.add_learner(&free_url()).await).await.unwrap();
+        }
+        stop_all([node]).await;
+    }
+}
+
+#[tokio::test]
 async fn a_survivor_becomes_a_cluster_and_its_learners_are_promoted() {
     let (dir, urls) = (TempDir::new("survivor"), [(); 4].map(|()| free_url()));
     let configs = dir.configs(&urls[..2]);

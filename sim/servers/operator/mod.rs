@@ -15,7 +15,7 @@ mod client;
 mod continuous;
 mod etcd_tool;
 mod exposure;
-mod files;
+pub(super) mod files;
 mod keyspaces;
 mod members;
 mod model;

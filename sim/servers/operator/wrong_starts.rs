@@ -289,7 +289,11 @@ impl Operator {
         let down = Some(self.client.any_host()).filter(|it| *it != host);
         down.iter().for_each(|down| self.world.kill(*down, false));
         self.start(host).await?;
-        self.world.with(host, |machine| machine.flags.remove("force-new-cluster"));
+        if self.world.with(host, |machine| machine.flags.remove("force-new-cluster")).is_some() {
+            // Only a start without the flag lets a later step use it.
+            self.world.kill(host, false);
+            self.start(host).await?;
+        }
         if let Some(down) = down {
             self.start(down).await?;
         }

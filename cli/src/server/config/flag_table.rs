@@ -315,8 +315,9 @@ const CLIENTS: &[Flag] = &[
         "How long a member may be unreachable before the keyspace replicas that it stores are \
          recreated on other members (minimum: 1s)"),
     switch("hold-cluster-version", false,
-        "Do not finalize upgrades automatically. Members can then be rolled back to the previous \
-         release until you run `quorate ctl upgrade finalize`"),
+        "Do not finalize upgrades automatically, and start a new cluster at the previous release's \
+         cluster version. Members can then be rolled back to that release until you run `quorate \
+         ctl upgrade finalize`"),
     flag("finalize-upgrade-after", "DURATION", "24h",
         "Finalize an upgrade (make it permanent) once all members have run the new release for \
          this long. After that, members cannot be rolled back to the previous release"),
@@ -445,7 +446,8 @@ const UNSAFE: &[Flag] = &[
     switch("force-new-cluster", false,
         "Remove all other members and start a one-member cluster from this data directory. You \
          lose any writes that this member did not receive, and any keyspaces that have no replica \
-         on this member. The flag is ignored if another member is still reachable"),
+         on this member. The flag is ignored if another member is still reachable, or if the \
+         previous start had it too"),
     switch("unsafe-no-fsync", false,
         "Disable fsync; a power failure or kernel crash can then lose or corrupt data"),
 ];

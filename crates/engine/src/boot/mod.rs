@@ -19,6 +19,8 @@ mod error;
 pub mod force_new_cluster;
 pub mod left_out;
 #[doc(hidden)]
+pub mod force_record;
+#[doc(hidden)]
 pub mod marker_file;
 #[doc(hidden)]
 pub mod probation;

@@ -3,6 +3,7 @@
 //! Member and cluster IDs are derived from the configuration. So a cluster's first member that has
 //! lost its disk would start a second cluster with the same IDs, and only its old peers can reveal
 //! that (`runtime::probation`). The file keeps what is known of this across restarts.
+//! It also keeps a member stopped that started empty, although its cluster was being restored.
 
 use super::marker_file::MarkerFile;
 use super::side_file;
@@ -13,6 +14,7 @@ use std::path::Path;
 /// The file's path, relative to the data directory.
 pub const FILE: &str = "member/probation";
 const SUPERSEDED: &str = "superseded-by";
+const RESTORE_MISSED: &str = "superseded-by-restored";
 /// Limits on the recorded addresses, so that they fit into the file.
 const PEERS_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
@@ -24,6 +26,9 @@ pub enum Probation {
     Since(u64),
     /// One has members at these addresses. This data directory must not be served.
     Superseded(Vec<String>),
+    /// The initial members at these addresses were restored, but this one started empty. This data
+    /// directory must not be served either.
+    RestoreMissed(Vec<String>),
 }
 
 impl Probation {
@@ -39,6 +44,7 @@ impl Probation {
             match words.next()? {
                 "since" => words.next()?.parse().ok().map(Probation::Since),
                 SUPERSEDED => Some(Probation::Superseded(words.map(String::from).collect())),
+                RESTORE_MISSED => Some(Probation::RestoreMissed(words.map(String::from).collect())),
                 _ => None,
             }
         };
@@ -52,25 +58,27 @@ impl Probation {
         data_dir: &Path,
         of: Incarnation,
     ) -> Result<(), StorageError> {
-        let mut words = Vec::new();
-        match self {
-            Probation::Since(wall_ms) => words.push(format!("since {wall_ms}")),
-            Probation::Superseded(peers) => {
-                let fits = |candidate: &&String| {
-                    candidate.len() <= ADDRESS_BYTES_MAX
-                        && candidate.bytes().all(|byte| byte.is_ascii_graphic())
-                };
-                words.push(SUPERSEDED.into());
-                words.extend(peers.iter().filter(fits).take(PEERS_MAX).cloned());
-            }
-        }
+        let content = match self {
+            Probation::Since(wall_ms) => format!("since {wall_ms}"),
+            Probation::Superseded(peers) => with_addresses(SUPERSEDED, peers),
+            Probation::RestoreMissed(peers) => with_addresses(RESTORE_MISSED, peers),
+        };
         disk.create_dir_all(&data_dir.join("member"))?;
-        MarkerFile::new(data_dir.join(FILE), of).write(disk, &words.join(" "))
+        MarkerFile::new(data_dir.join(FILE), of).write(disk, &content)
     }
 }
 
-/// Returns whether the file says that another cluster has this member's IDs.
+fn with_addresses(verdict: &str, peers: &[String]) -> String {
+    let fits = |address: &&str| {
+        address.len() <= ADDRESS_BYTES_MAX && address.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let mut words = vec![verdict];
+    words.extend(peers.iter().map(String::as_str).filter(fits).take(PEERS_MAX));
+    words.join(" ")
+}
+
+/// Returns whether the file says that the member has given way to another cluster.
 pub fn is_superseded(disk: &dyn Disk, data_dir: &Path) -> bool {
     let line = side_file::read(disk, &data_dir.join(FILE)).ok().flatten();
-    line.is_some_and(|line| line.split(' ').nth(1) == Some(SUPERSEDED))
+    line.is_some_and(|line| matches!(line.split(' ').nth(1), Some(SUPERSEDED | RESTORE_MISSED)))
 }

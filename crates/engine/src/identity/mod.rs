@@ -14,6 +14,7 @@
 //! | entries that it has acknowledged | the leader counts on them | Raft's `Note::OlderCopy` | heartbeats |
 //! | its registered data directory | the peers refuse this one | `has_acknowledged` | `runtime::peers` |
 //! | its cluster's past | a member that it has never seen has run, and refuses it | `is_older_cluster` | `runtime::probation` |
+//! | the backup that its cluster was meant to start from | an initial member that it has never seen was restored | `Frontend::missed_restore` | `runtime::probation`, `runtime::startup` |
 //! | its place | the peers talk to another process with its ID | `History::was_addressed` | `transport::duplicates` |
 //!
 //! If it is the leader that lacks a committed entry (Raft's `Note::Contradicted`), the member has no
@@ -50,6 +51,11 @@ pub(crate) fn unseen_members(root: &ClusterState) -> Vec<&Member> {
     root.members.values().filter(|member| member.incarnation.is_none()).collect()
 }
 
+/// Returns whether `cluster` still has exactly the members that it began with.
+pub(crate) fn has_initial_members(cluster: ClusterId, root: &ClusterState) -> bool {
+    cluster_id(root.members.keys().copied()) == cluster
+}
+
 /// Returns whether `listed`, the member list at the address of the member `unseen`, is that of an
 /// older cluster than `root`: one that has seen that member run, and `node` and all registered
 /// members of `root` too. It may also be the same cluster's, if `node` is behind.
@@ -71,7 +77,7 @@ pub(crate) fn is_older_cluster(
         root.members.values().filter(|member| member.incarnation.is_some() || member.id == node);
 
     // An operator who adds a member at an address has chosen to replace whatever ran there before.
-    let are_initial = cluster_id(root.members.keys().copied()) == cluster;
+    let are_initial = has_initial_members(cluster, root);
     let is_unseen =
         |row: &Member| row.id == unseen.id || are_initial && row.peer_urls == unseen.peer_urls;
 

@@ -3,6 +3,7 @@
 use super::group::is_home;
 use super::{Config, Group, Node, StartError, identity};
 use crate::boot::force_new_cluster::{Tail, stand_alone_after};
+use crate::boot::force_record::{self, ForceRecord};
 use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
 use crate::cluster::state::ClusterState;
@@ -97,6 +98,9 @@ where
     /// stays failed, and each start tries it again. Returns the names of the groups of both kinds.
     ///
     /// **Never start a former member again:** with a quorum, they would continue as a second cluster.
+    ///
+    /// The call acts once, so a program that keeps making it cannot remove the new members. Further
+    /// calls only log a warning, until the member has been started without a call before it.
     pub fn force_new_cluster(config: &Config) -> Result<Vec<String>, StartError> {
         force_new_cluster(MachineType::of::<M>(), config)
     }
@@ -129,11 +133,24 @@ fn force_new_cluster(
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let path = config.data_dir.join("member/snap/db");
     let stored = identity::stored(&disk, config)?.ok_or(BootError::NoData { path })?;
+
+    let record = ForceRecord::new(&config.data_dir, stored.incarnation);
+    if record.exists(&*disk)? {
+        tracing::warn!(
+            file = %config.data_dir.join(force_record::FILE).display(),
+            "force_new_cluster is ignored: it acts only once. To force a new cluster again, start \
+             the member once without that call, or delete this file"
+        );
+        record.write_before_start(&*disk)?;
+        return Ok(Vec::new());
+    }
+
     let core = offline_core(stored.cluster, stored.node);
     let boot = config.boot_config(machine_type, core, Bootstrap::Never);
     let mut lost = Vec::new();
     let on_dropped = &mut |group: &str, _: &str| lost.push(group.to_string());
-    let left_out = stand_alone_after(RECOVERY_GAP, disk, boot, Tail::Kept, on_dropped)?;
+    let left_out = stand_alone_after(RECOVERY_GAP, disk.clone(), boot, Tail::Kept, on_dropped)?;
+    record.write_before_start(&*disk)?;
     Ok([lost, left_out].concat())
 }
 

@@ -3,6 +3,7 @@
 
 use super::counters::Counters;
 use super::diverged::DivergedGroups;
+use super::identity;
 use super::log::Log;
 use crate::GroupId;
 use crate::effects::action::Action;
@@ -12,6 +13,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::runtime::{Frontend, Observation};
+use crate::transport::Roster;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -24,6 +26,8 @@ const CLOCK_STEP_MS: u64 = 5;
 pub(super) struct NodeFrontend {
     pub counters: Counters,
     pub diverged: DivergedGroups,
+    /// The cluster's token (`identity::token`).
+    pub token: String,
     log: Log,
     clock_offset_ms: AtomicI64,
     /// The active application version, for the log.
@@ -44,6 +48,7 @@ impl NodeFrontend {
         NodeFrontend {
             counters: Counters::new(),
             diverged,
+            token: String::new(),
             log: Log::default(),
             clock_offset_ms: clock_offset_ms.into(),
             version: 1.into(),
@@ -91,6 +96,10 @@ impl Frontend for NodeFrontend {
         if group == GroupId::ROOT {
             shared.frontend.version.store(view.version(), Ordering::Relaxed);
         }
+    }
+
+    fn missed_restore(shared: &Shared<Self>, roster: &Roster) -> bool {
+        identity::missed_restore(&shared.frontend.token, shared.cluster, roster)
     }
 
     fn summarize(_: &GroupSlot<Self>) {}

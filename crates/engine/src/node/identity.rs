@@ -8,9 +8,10 @@
 use super::config::Urls;
 use super::{Config, StartError};
 use crate::boot::{self, CLUSTER_NAME_FILE, side_file};
-use crate::cluster::membership::member_id;
+use crate::cluster::membership::{cluster_id, member_id};
 use crate::io::{Disk, Io, OpenMode};
 use crate::runtime::startup::{self, Decision, Refusal, Settings, WrongPeer};
+use crate::transport::Roster;
 use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::transport::wire::ANSWERS_IN_HTTP;
 use crate::types::version::QUORATE_VERSION;
@@ -41,7 +42,7 @@ pub(super) async fn identify(
         expects_calls: urls.own.port() != 0,
         learners_max: usize::MAX,
         election_ms: config.election_timeout.as_millis() as u64,
-        cluster_name: Some(fingerprint(config)),
+        cluster_name: Some(fingerprint(&token(config))),
         ..Settings::default()
     };
 
@@ -105,11 +106,11 @@ pub(super) fn write_name(
 /// field for the cluster's name, so the version ends with a hash of that name (a `Fingerprint`). A
 /// joining member uses the hash to check that it has reached the right cluster.
 pub(super) fn server_version(config: &Config) -> String {
-    fingerprint(config).append_to(QUORATE_VERSION)
+    fingerprint(&token(config)).append_to(QUORATE_VERSION)
 }
 
-fn fingerprint(config: &Config) -> Fingerprint {
-    Fingerprint(member_id(&[], &token(config), None).0)
+fn fingerprint(token: &str) -> Fingerprint {
+    Fingerprint(member_id(&[], token, None).0)
 }
 
 /// Returns the cluster token that is hashed into the member IDs. The prefix keeps the IDs distinct
@@ -122,6 +123,16 @@ pub(super) fn token(config: &Config) -> String {
 pub(super) fn member_at(url: &Url, token: &str) -> Member {
     let peer_urls = vec![url.to_string()];
     Member { id: member_id(&peer_urls, token, None), peer_urls, ..Member::default() }
+}
+
+/// Returns whether `cluster` started empty, but `roster` is that of a cluster with the same `token`
+/// and URLs that did not. Their IDs differ, because a restore derives them from its backup too.
+pub(super) fn missed_restore(token: &str, cluster: ClusterId, roster: &Roster) -> bool {
+    let ids = roster.members.iter().map(|member| member_id(&member.peer_urls, token, None));
+
+    cluster_id(ids) == cluster
+        && roster.cluster != cluster
+        && Fingerprint::in_version(&roster.server_version) == Some(fingerprint(token))
 }
 
 fn is_foreign(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
@@ -191,6 +202,13 @@ fn refused(config: &Config, url: String, refusal: Refusal) -> StartError {
         Refusal::AlreadyStarted(_) | Refusal::Superseded { has_data: false, .. } => {
             StartError::DataLost { data_dir, url }
         }
+        Refusal::RestoreMissed { peers, .. } => StartError::OtherCluster(format!(
+            "this member started empty, but the initial member at {} was restored from a backup. \
+             Move {dir} away, and restore this member from the same files. To keep the cluster \
+             that started empty instead, stop the restored members and delete {dir}/{}",
+            peers.join(", "),
+            boot::probation::FILE
+        )),
         Refusal::Superseded { peers, .. } => StartError::OtherCluster(format!(
             "{dir} holds a second cluster with the ID of the cluster at {}, because this member \
              started on an empty directory with no other peer configured. Remove the member from \

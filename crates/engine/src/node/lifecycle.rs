@@ -10,6 +10,7 @@ use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
 use super::{Config, ExitError, StartError};
 use crate::Context;
+use crate::boot::force_record::ForceRecord;
 use crate::boot::state_dir::STATE_DIR;
 use crate::boot::{self, BootConfig, Bootstrap};
 use crate::cluster::state::ClusterState;
@@ -245,13 +246,15 @@ async fn open(
     boot.extension.clock_offset_ms = clock_offset_ms(&*io.clock);
     let diverged =
         DivergedGroups::load(&*io.disk, &config.data_dir).map_err(boot::BootError::from)?;
-    let frontend = NodeFrontend::new(boot.extension.clock_offset_ms, diverged);
+    let mut frontend = NodeFrontend::new(boot.extension.clock_offset_ms, diverged);
+    frontend.token = identity::token(config);
 
     // This must wait for every store, because the member then opens them all again.
     let left_out = boot::left_out::retry(&io.disk, &boot)?;
     boot.extension.patience = patience;
 
     let mut engine = boot::boot_without(io.disk.clone(), boot, &left_out)?;
+    ForceRecord::new(&config.data_dir, engine.core.config().incarnation).note_start(&*io.disk)?;
     engine.core.extension.set_diverged(frontend.diverged.all());
     engine.core.extension.set_left_out(left_out.into_keys().collect());
     engine.core.handle(Action::SetLeaderPriority(config.leader_priority));

@@ -14,6 +14,7 @@ use crate::io::{Mono, TaskHandle};
 use crate::multiraft::output::ApplyJob;
 use crate::multiraft::wire::NodeMessage;
 use crate::repair::RepairEvent;
+use crate::transport::Roster;
 use crate::types::{GroupId, GroupInfo, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,6 +120,13 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Returns whether the cluster was restored from a backup, and may have its predecessor's IDs.
     #[doc(hidden)]
     fn was_restored(shared: &Shared<Self>) -> bool {
+        false
+    }
+
+    /// Returns whether this member started empty, but the initial member that sent `roster` was
+    /// restored from a backup. It is asked only while the cluster has its initial members.
+    #[doc(hidden)]
+    fn missed_restore(shared: &Shared<Self>, roster: &Roster) -> bool {
         false
     }
 

@@ -6,6 +6,10 @@
 //! the other wiped members may have stopped already, or have been refused at their start. A member
 //! that has started a cluster by itself knows no address, and has to be called (`CallerCheck`).
 //!
+//! A cluster that started empty also gives way to an initial member that it has never seen, and that
+//! was restored from a backup: the restore has then missed the other members. A member that was
+//! added later, or that the cluster has seen, stops nobody in this way.
+//!
 //! A member that has lost its disk shares no secret with such callers. So that an outsider
 //! cannot stop an established member, a caller is believed only if this cluster has never had a
 //! second member, and in addition:
@@ -15,6 +19,9 @@
 //! - the caller has a peer certificate; or
 //! - the member first started less than `PROBATION_MS` ago and does not authenticate its clients,
 //!   and the caller serves a member list that contains this member's URL.
+//!
+//! A caller with another cluster ID may belong to a restore that has missed this member. It is believed
+//! only within `PROBATION_MS`, because a mistake in a restore must not stop an established member.
 //!
 //! In each case the member only stops. Its data stays in place.
 
@@ -56,24 +63,32 @@ fn timeouts<F: Frontend>(shared: &Shared<F>) -> Timeouts {
     Timeouts::new(shared.election_ms.load(Ordering::Relaxed))
 }
 
-/// Stops the member until it has been replaced in the cluster at the addresses `peers`.
+/// Stops the member, and keeps it from starting again for the reason in `verdict`.
 fn give_way<F: Frontend>(
     shared: &Shared<F>,
     data_dir: &Path,
     incarnation: Incarnation,
-    peers: Vec<String>,
+    verdict: &Probation,
 ) {
-    probe("startup/second-cluster-stopped");
+    let (peers, cause) = match verdict {
+        Probation::Since(_) => unreachable!("the start of a probation is no verdict"),
+        Probation::Superseded(peers) => {
+            probe("startup/second-cluster-stopped");
+            (peers, "has started a second cluster with the ID of a running one")
+        }
+        Probation::RestoreMissed(peers) => {
+            probe("restore/empty-member-stopped");
+            (peers, "started empty, but its peers were restored from a backup")
+        }
+    };
     tracing::error!(
         peers = ?peers,
         "data-dir" = %data_dir.display(),
-        "stopping: this member has started a second cluster with the ID of a running one. The \
-         writes that it acknowledged remain in its data directory"
+        "stopping: this member {cause}. The writes that it acknowledged remain in its data directory"
     );
 
     // The record comes first, because the process's exit would not wait for a slow sync.
-    if let Err(error) = Probation::Superseded(peers).write(&*shared.io.disk, data_dir, incarnation)
-    {
+    if let Err(error) = verdict.write(&*shared.io.disk, data_dir, incarnation) {
         tracing::error!(%error, "cannot record why this member stopped; do not restart it");
     }
     shared.end(ExitReason::IncarnationRefused);
@@ -83,6 +98,8 @@ fn give_way<F: Frontend>(
 enum Exclusion {
     /// The cluster at this address has a past that this data directory lacks.
     Superseded(String),
+    /// The initial member at this address was restored, but this member started empty.
+    RestoreMissed(String),
     /// This peer's cluster has removed the member. It may be the member's own cluster.
     RemovedBy(NodeId),
 }
@@ -141,6 +158,13 @@ async fn exclusion_at<F: Frontend>(
         if list.cluster != cluster
             || !identity::is_older_cluster(cluster, &list.members, root, node, unseen)
         {
+            // A restore may have changed the IDs, so only the URLs show that it included this member.
+            if identity::has_initial_members(cluster, root)
+                && list.members.iter().any(|row| row.peer_urls == own.peer_urls)
+                && F::missed_restore(shared, &list)
+            {
+                return Some(Exclusion::RestoreMissed(addr));
+            }
             continue;
         }
 
@@ -181,9 +205,12 @@ fn stop<F: Frontend>(
 
     match exclusion {
         Exclusion::Superseded(addr) if has_acknowledged => {
-            give_way(shared, data_dir, incarnation, vec![addr]);
+            give_way(shared, data_dir, incarnation, &Probation::Superseded(vec![addr]));
         }
         Exclusion::Superseded(_) => shared.end(ExitReason::IncarnationRefused),
+        Exclusion::RestoreMissed(addr) => {
+            give_way(shared, data_dir, incarnation, &Probation::RestoreMissed(vec![addr]));
+        }
         Exclusion::RemovedBy(by) => shared.core.send(Action::RemovalReported { by, agreed: true }),
     }
 }
@@ -226,21 +253,18 @@ impl<F: Frontend> CallerCheck<F> {
 
     pub async fn run(self, callers: mpsc::Receiver<UnknownCaller>) {
         let shared = &self.shared;
-        let peers = biased_select! {
+        let verdict = biased_select! {
             () = shared.stopping() => return,
-            peers = self.other_cluster(callers) => peers,
+            verdict = self.other_cluster(callers) => verdict,
         };
-        if let Some(peers) = peers {
-            give_way(shared, &self.data_dir, self.incarnation, peers);
+        if let Some(verdict) = verdict {
+            give_way(shared, &self.data_dir, self.incarnation, &verdict);
         }
     }
 
-    /// Waits for a caller that is believed, and returns the addresses of its cluster. Returns `None`
-    /// once no caller can be.
-    async fn other_cluster(
-        &self,
-        mut callers: mpsc::Receiver<UnknownCaller>,
-    ) -> Option<Vec<String>> {
+    /// Waits for a caller that is believed, and returns what its cluster means for this member.
+    /// Returns `None` once no caller can be.
+    async fn other_cluster(&self, mut callers: mpsc::Receiver<UnknownCaller>) -> Option<Probation> {
         let (shared, io) = (&self.shared, &self.shared.io);
         let (ends_at, throttle) = (self.ends_at(), LogThrottle::new());
         // Callers are asked concurrently, so that one that cannot be dialed delays no other.
@@ -254,8 +278,8 @@ impl<F: Frontend> CallerCheck<F> {
             let UnknownCaller { hello, is_proven } = biased_select! {
                 answer = answers.next(), if !asked.is_empty() => {
                     let (caller, confirmed) = answer.expect("a caller is being asked");
-                    if let Some(peers) = confirmed {
-                        return self.sole_member().map(|_| peers);
+                    if let Some(verdict) = confirmed {
+                        return self.sole_member().map(|_| verdict);
                     }
                     asked.remove(&caller);
                     continue;
@@ -269,16 +293,19 @@ impl<F: Frontend> CallerCheck<F> {
             let own = self.sole_member()?;
             let addrs: Vec<String> =
                 hello.peer_urls.iter().take(URLS_MAX).map(|url| address_of(url)).collect();
-            if is_proven || io.net.authenticates_callers() {
+            let has_same_id = hello.cluster == shared.cluster;
+            let is_trusted = is_proven || io.net.authenticates_callers();
+            if has_same_id && is_trusted {
                 probe("startup/proven-caller-believed");
-                return Some(addrs);
+                return Some(Probation::Superseded(addrs));
             }
-            if io.clock.now() < ends_at && F::authenticates_clients(shared) != Some(true) {
+            let may_confirm = is_trusted || F::authenticates_clients(shared) != Some(true);
+            if io.clock.now() < ends_at && may_confirm {
                 if asked.len() == CONFIRMATIONS_MAX || !asked.insert(hello.from) {
                     continue;
                 }
                 answers.push(async move { (hello.from, self.confirm(&hello, &addrs, &own).await) });
-            } else if throttle.record(io.clock.now()).is_some() {
+            } else if has_same_id && throttle.record(io.clock.now()).is_some() {
                 probe("startup/late-caller-not-believed");
                 tracing::error!(
                     peers = ?addrs,
@@ -296,8 +323,8 @@ impl<F: Frontend> CallerCheck<F> {
         root.members.get(&self.shared.node).filter(|_| was_always_alone(&root)).cloned()
     }
 
-    /// Returns the addresses of the caller's cluster, if its member list confirms the hello.
-    async fn confirm(&self, hello: &Hello, addrs: &[String], own: &Member) -> Option<Vec<String>> {
+    /// Returns the verdict of the caller's cluster, if its member list confirms the hello.
+    async fn confirm(&self, hello: &Hello, addrs: &[String], own: &Member) -> Option<Probation> {
         let is_here = |member: &Member| {
             member.id == own.id || member.peer_urls.iter().any(|url| own.peer_urls.contains(url))
         };
@@ -306,18 +333,19 @@ impl<F: Frontend> CallerCheck<F> {
             let Ok(list) = roster::ask_with(&self.shared.io, addr, timeouts).await else {
                 continue;
             };
-            let (here, others): (Vec<_>, Vec<_>) = list.members.into_iter().partition(is_here);
-            if list.cluster == self.shared.cluster
-                && !here.is_empty()
-                && others.iter().any(|member| member.id == hello.from)
-            {
-                return Some(
-                    others
-                        .iter()
-                        .flat_map(|member| &member.peer_urls)
-                        .map(|url| address_of(url))
-                        .collect(),
-                );
+            let (here, others): (Vec<&Member>, Vec<_>) =
+                list.members.iter().partition(|member| is_here(member));
+            if here.is_empty() || !others.iter().any(|member| member.id == hello.from) {
+                continue;
+            }
+
+            let urls = others.iter().flat_map(|member| &member.peer_urls);
+            let peers = urls.map(|url| address_of(url)).collect();
+            if list.cluster == self.shared.cluster {
+                return Some(Probation::Superseded(peers));
+            }
+            if F::missed_restore(&self.shared, &list) {
+                return Some(Probation::RestoreMissed(peers));
             }
         }
         None

@@ -265,7 +265,7 @@ async fn run_handshake(
         }
 
         let expects_another = match refusal {
-            Refusal::WrongMember { .. } => true,
+            Refusal::WrongMember { .. } | Refusal::ClusterIdMismatch { .. } => true,
             Refusal::UnknownMember { .. } => hello.proofs.yours != 0,
             _ => false,
         };

@@ -208,7 +208,7 @@ struct InboundStream {
     from: Option<(NodeId, StreamKind, DirectoryMark)>,
 }
 
-/// A caller with this cluster's ID that is not in this member's list, or that expects another member.
+/// A caller that is not in this member's list, or that expects another member or cluster.
 pub(crate) struct UnknownCaller {
     pub hello: Hello,
     /// Whether it knows this member's incarnation, and so has been in a cluster with this directory.

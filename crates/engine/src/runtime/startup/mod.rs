@@ -59,6 +59,8 @@ pub struct Settings {
     /// A hash of the cluster's name, if its members report one. Such a cluster is recognized even if
     /// `members` gives another cluster ID, and all `peers` of a new member must belong to it.
     pub cluster_name: Option<Fingerprint>,
+    /// The hash that members report if their cluster started empty, if restored ones report another.
+    pub empty_state: Option<Fingerprint>,
     /// Whether the caller has just created the data directory, from data that passed `restart`.
     pub is_imported: bool,
 }
@@ -143,6 +145,12 @@ pub enum Refusal {
     /// `has_data`, this directory holds a second cluster with the same ID.
     Superseded {
         node: NodeId,
+        peers: Vec<String>,
+        has_data: bool,
+    },
+    /// The initial members at `peers` were restored from a backup, but this one was not. With
+    /// `has_data`, it has already run.
+    RestoreMissed {
         peers: Vec<String>,
         has_data: bool,
     },

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | was added, and has not started | joins as that member |
 //! | has started, or was removed | refused, until the operator has replaced the member |
+//! | has not started, and the cluster was restored from a backup | refused, until the member is restored too |
 //! | is an initial member that has not started, or no cluster answers | bootstraps |
 //!
 //! A cluster that answers too late stops the member instead (`runtime::probation`). The next
@@ -21,6 +22,7 @@ use crate::identity;
 use crate::io::{Io, biased_select, until};
 use crate::transport::announce;
 use crate::transport::first_contact::{CALL_EXPECTED_WITHIN, FirstContact};
+use crate::transport::handshake::Fingerprint;
 use crate::transport::roster::Roster;
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Incarnation, Member, NodeId};
@@ -45,9 +47,11 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
     let found = boot::whose(&disk, data_dir, Some(&settings.wal_dir)).map_err(Refusal::Boot)?;
     let incarnation =
         found.as_ref().map_or(Incarnation::default(), |(stored, _)| stored.incarnation);
-    let superseded_by = match Probation::read(&*disk, data_dir, incarnation)? {
-        Some(Probation::Superseded(peers)) => Some(peers),
-        _ => None,
+    let (superseded_by, mut restored_peers) = match Probation::read(&*disk, data_dir, incarnation)?
+    {
+        Some(Probation::Superseded(peers)) => (Some(peers), Vec::new()),
+        Some(Probation::RestoreMissed(peers)) => (Some(peers.clone()), peers),
+        _ => (None, Vec::new()),
     };
     let initial = settings.own.as_ref().map_or(NodeId::NONE, |member| member.id);
     let (cluster, node) = found
@@ -75,6 +79,10 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
     *io = contact.into_io();
     if peers_decide {
         check_agreement(settings, &answers)?;
+    }
+    if found.is_none() {
+        let restored = answers.iter().filter(|(_, roster)| is_restored_with(settings, roster));
+        restored_peers.extend(restored.map(|(addr, _)| addr.clone()));
     }
     // Otherwise, settings that give another cluster ID describe another cluster. The exception is a
     // first member without data, whose cluster may have been restored under a new ID: it would serve
@@ -112,6 +120,10 @@ pub(super) async fn run(io: &mut Io, settings: &Settings) -> Result<Option<Decis
         probe("startup/joins-instead-of-bootstrap");
         // The member cannot bootstrap, but its peers may be about to apply its addition.
         return join::run(io, settings).await.map(Some);
+    }
+    if !restored_peers.is_empty() && !is_taken {
+        probe("restore/empty-member-refused");
+        return Err(Refusal::RestoreMissed { peers: restored_peers, has_data: found.is_some() });
     }
     if superseded_by.is_none() && !is_taken {
         return Ok(None);
@@ -205,6 +217,14 @@ fn check_agreement(settings: &Settings, answers: &[(String, Roster)]) -> Result<
 fn is_at_own_urls(settings: &Settings, member: &Member) -> bool {
     let same = |urls: &[_]| Names::default().same(&urls_of(member), urls);
     same(&settings.advertised) || settings.own.as_ref().is_some_and(|own| same(&urls_of(own)))
+}
+
+/// Returns whether `roster` is that of a restored cluster with a member at this member's URLs. The
+/// cluster's ID does not matter, because a restore is often given a new token.
+fn is_restored_with(settings: &Settings, roster: &Roster) -> bool {
+    let state = Fingerprint::in_version(&roster.server_version);
+    state.zip(settings.empty_state).is_some_and(|(state, empty)| state != empty)
+        && roster.members.iter().any(|member| is_at_own_urls(settings, member))
 }
 
 /// Finds a member that was added at this member's URLs in place of `node`, and that no list shows as
