@@ -256,12 +256,13 @@ fn empty_members_give_way_to_a_restored_one_in_any_order() {
     let backups = TempDir::new("missed-backup");
     let [file] = snapshots(backups.path(), ["restored"]);
 
-    // The empty members have the token `it`.
+    // The members are started with the token `it`, whichever the restore had.
     for token in ["it", "another"] {
         let mut cluster = Cluster::prepare("missed", 3, &[]);
         let (restored, missed) = cluster.members.split_first_mut().expect("there are three");
         restored.set_flag("--initial-cluster-token", token);
         restore(&linked("etcdutl"), restored, &file, &[]);
+        restored.set_flag("--initial-cluster-token", "it");
 
         missed.iter_mut().for_each(Member::start);
         missed[0].wait_until_serving();

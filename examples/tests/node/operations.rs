@@ -126,6 +126,35 @@ async fn groups_on_other_members_are_named_and_restored_from_their_backups() {
 }
 
 #[tokio::test]
+async fn members_that_started_empty_give_way_to_a_restored_one() {
+    let (dir, urls) = (TempDir::new("missed"), [(); 3].map(|()| free_url()));
+    let source = Node::<Machine>::start(dir.config("source", &urls[0], &urls[..1])).await.unwrap();
+    add(source.default_group(), 1).await;
+    WAIT.until_async("a backup is saved", async || source.backup(dir.0.join("backup")).await.ok())
+        .await;
+    stop_all([source]).await;
+
+    let configs = dir.configs(&urls);
+    let mut missed = Vec::new();
+    for config in &configs[1..] {
+        missed.push(Node::<Machine>::start(config.clone()).await.unwrap());
+    }
+    settle(async || missed[0].members().await).await.unwrap();
+    let first = restore(configs[0].clone()).await.unwrap();
+
+    for (node, config) in missed.iter().zip(&configs[1..]) {
+        let exited = tokio::time::timeout(Duration::from_secs(30), node.exited()).await;
+        assert!(exited.expect("the member gives way").is_err());
+        let refusal = Node::<Machine>::start(config.clone()).await.err().unwrap().to_string();
+        assert!(refusal.contains("was restored from a backup"), "{refusal}");
+    }
+    std::fs::remove_dir_all(&configs[1].data_dir).unwrap();
+    let second = restore(configs[1].clone()).await.unwrap();
+    assert_eq!(numbers(&second, "default").await, [1]);
+    stop_all([first, second]).await;
+}
+
+#[tokio::test]
 async fn force_new_cluster_acts_again_only_after_a_start_without_it() {
     let (dir, urls) = (TempDir::new("force-once"), [free_url()]);
     let config = dir.configs(&urls).remove(0);

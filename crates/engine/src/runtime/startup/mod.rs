@@ -23,6 +23,7 @@ pub use resolver::Names;
 use crate::boot::{self, BootError, Bootstrap};
 use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
+use crate::identity;
 use crate::io::Io;
 use crate::transport::handshake::Fingerprint;
 use crate::transport::wire::StreamError;
@@ -259,13 +260,15 @@ async fn check_peers(
     }
     let mut checked = Ok(());
     for peer in &settings.peers {
-        let Ok(Roster { cluster: other, .. }) = settings.member_list(io, &peer.address()).await
-        else {
-            continue;
-        };
+        let Ok(roster) = settings.member_list(io, &peer.address()).await else { continue };
+        let other = roster.cluster;
         if other == cluster {
             probe("startup/outdated-settings-accepted");
             return Ok(());
+        }
+        if may_have_missed_restore(settings, root, peer, &roster) {
+            probe("restore/peer-that-missed-restore-ignored");
+            continue;
         }
         probe("startup/peer-of-other-cluster-found");
         checked = Err(Refusal::OtherCluster { cluster, node, peer: peer.clone(), other });
@@ -276,6 +279,23 @@ async fn check_peers(
         }
     }
     checked
+}
+
+/// Returns whether this member was restored together with `peer`, whose cluster has never seen it
+/// run. If that peer started empty, it gives way, but only to a member that is running.
+fn may_have_missed_restore(
+    settings: &Settings,
+    root: &ClusterState,
+    peer: &Url,
+    roster: &Roster,
+) -> bool {
+    let is_unused = root.members.values().all(|member| member.incarnation.is_none());
+    let lists_peer = root.members.values().any(|member| urls_of(member).contains(peer));
+    let has_run_here = roster.members.iter().any(|member| {
+        urls_of(member) == settings.advertised
+            && identity::has_started(member, settings.name.is_some())
+    });
+    is_unused && lists_peer && !has_run_here
 }
 
 fn describes(settings: &Settings, cluster: ClusterId, node: NodeId, root: &ClusterState) -> bool {
