@@ -382,7 +382,7 @@ async fn a_cluster_id_does_not_select_an_abandoned_history() {
 }
 
 #[tokio::test]
-async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_deleted() {
+async fn an_expired_history_stays_restorable_while_its_older_states_are_deleted() {
     let bucket = Arc::new(Bucket::default());
     let once = Options { once: true, snapshot_every: Duration::ZERO, ..Options::default() };
     for incarnation in [1, 2] {
@@ -415,8 +415,9 @@ async fn an_expired_history_is_either_restorable_or_not_listed_while_it_is_delet
         passes += 1;
         assert!(passes < 100);
     }
-    let left = bucket.objects.list().await.unwrap();
-    assert!(left.iter().all(|object| object.name.starts_with(&current.name)), "{left:?}");
+    let left = list(&location).await.unwrap().remove(0);
+    assert_eq!((&left.name, &left.keyspaces), (&expired.name, &expired.keyspaces));
+    assert!(left.bases.len() < expired.bases.len(), "{left:?}");
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ const SHELL: &str = r#"
     count() { find kept -name "$1" | wc -l; }
 "#;
 
-fn script(name: &str, net: &str, commands: &str) {
+pub fn script(name: &str, net: &str, commands: &str) {
     run_script(name, &format!("{SHELL}{commands}"), net, &[]);
 }
 
@@ -196,7 +196,7 @@ fn a_recreated_or_rolled_back_cluster_begins_a_new_history() {
         # A compaction while the backup was down is no new history, but nothing is chained across it.
         ctl put w 1; ctl del p; ctl put x 1; ctl compaction 11; has "taking a new base" once; histories 4
         quorate utl backup verify kept --cluster-id ${1%-*}
-        once --keep 0; histories 1; down; restore last; up last; test "$(keys)" = "q r s t u v w x"
+        once --keep 0; histories 4; down; restore last --cluster-id ${1%-*}; up last; test "$(keys)" = "q r s t u v w x"
     "#;
     script("continuous-histories", "127.3.63", &format!("{HISTORIES}{commands}"));
 }
@@ -226,20 +226,34 @@ fn a_running_backup_notices_that_the_cluster_was_replaced() {
 
 #[requires(quorate, etcdctl)]
 #[test]
-fn an_expired_history_is_kept_for_a_keyspace_that_the_current_one_lacks() {
+fn the_newest_state_of_an_expired_history_stays() {
     let fixture = repository().join("tests/it/continuous/format1");
     let commands = r#"
         histories() { test "$(ls kept | wc -l)" = $1; }
-        up one; ctl keyspace create shop; ctl put --keyspace shop k v
-        has "lacks its keyspace team" once --keep 0; histories 2; down
-        up two; ctl keyspace create team
-        has "lacks its keyspace shop" once --keep 0; histories 2
-        set -- $(ls kept); ctl keyspace restore shop kept --history $1
-        test "$(value --keyspace shop k)" = v
-        once --keep 0; histories 1
+        up one; ctl keyspace create shop; ctl put k old
+        has "keeping the newest state" once --keep 0; histories 2
+        ctl put k new
+        once --snapshot-every 0; down
+        lost=$(ls -t kept | head -1)
+
+        up two; once --keep 0; once --keep 0; histories 3; down
+        restore lost --history $lost; up lost
+        test "$(value k)" = new; ctl keyspace list shop
     "#;
     let commands = format!("cp -r {} kept\n{commands}", fixture.display());
     script("continuous-kept-history", "127.3.163", &commands);
+}
+
+#[requires(quorate)]
+#[test]
+fn a_deleted_keyspace_is_kept_from_when_the_backup_learns_of_it() {
+    let commands = r#"
+        up one; ctl put k v; ctl keyspace clone default shop; once
+        sleep 3.5; ctl keyspace delete shop --now
+        once --keep 3s; ctl keyspace restore shop kept
+        test "$(value --keyspace shop k)" = v
+    "#;
+    script("continuous-deleted", "127.3.164", commands);
 }
 
 #[requires(quorate, etcdctl)]

@@ -1,37 +1,37 @@
 //! Deletes the objects that only expired states need. A state has expired if it is older than the
-//! horizon, which is the start of the retention period. The newest state never expires.
+//! horizon, which is the start of the retention period. The newest state of a history never
+//! expires: that of an earlier history may be the only copy of a lost cluster.
 //!
 //! Before anything is deleted, a marker object records the horizon, so that readers can distinguish
 //! expired objects from lost objects.
 
-use super::format::{ALL_EXPIRED, Base, DEFAULT, Name, State};
+use super::format::{ALL_EXPIRED, Base, Name, State};
 use super::history::{History, histories};
+use super::selection::Selection;
 use super::store::{Location, REQUESTS_MAX};
-use super::{Error, base, format1};
-use crate::restore::RestoreSource as _;
+use super::{Error, TOLERANCE, format1, millis, prepare};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_kv::types::Phase;
 use quorate_raft::probes::probe;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// Number of failed deletes after which the rest of a list of objects is left for the next pass.
 const FAILURES_MAX: usize = 8;
 
-/// Deletes the expired objects of the history named `current`. Also deletes earlier histories that
-/// have expired completely. `horizon_ms` is the start of the retention period.
+/// Deletes the expired objects of the history named `current`, and of earlier histories that have
+/// ended before `horizon_ms`, the start of the retention period.
 ///
 /// Segments with a sequence number of `pinned` or higher are kept, because a base snapshot that is
 /// still being uploaded will need them.
 ///
-/// An earlier history is kept if it has a keyspace that the current one lacks. `kept` maps such
-/// histories to that keyspace's name, so that later passes need not read them again.
+/// `kept` has the earlier histories of which only the newest state is left, so that later passes
+/// need not read them again.
 pub async fn prune(
     location: &Location,
     current: &str,
     horizon_ms: u64,
     pinned: u64,
-    kept: &mut BTreeMap<String, String>,
+    kept: &mut BTreeSet<String>,
 ) -> Result<(), Error> {
     let mut all = histories(location).await?;
     let Some(at) = all.iter().position(|history| history.name == current) else { return Ok(()) };
@@ -41,95 +41,104 @@ pub async fn prune(
         probe("backup/pruning-waits-for-base");
         return Ok(());
     };
-    let stored_horizons = history.horizons.clone();
-    let horizon_ms = stored_horizons.iter().copied().fold(horizon_ms, u64::max);
-    history.horizons.push(horizon_ms);
-    history.sort_and_mark_expired();
-    let mut expired = expired_objects(location, &history, horizon_ms, pinned).await?;
-    debug_assert!(
-        needed_objects(&history, &latest, pinned).iter().all(|name| !expired.contains(name)),
-        "an object that the newest state or an upload needs has expired"
-    );
-    if !expired.is_empty() && !stored_horizons.contains(&horizon_ms) {
-        probe("backup/pruning-begun");
-        let name = |time_ms| Name::Horizon { time_ms }.object_name(current);
-        location.put(&name(horizon_ms), Bytes::new()).await?;
-        expired.extend(stored_horizons.into_iter().map(name));
-    }
-    let mut result = delete(location, expired).await;
-    if !all.is_empty() && !latest.is_covered(None) {
-        probe("backup/earlier-history-kept");
-    }
-    // Delete earlier histories (backups of previous clusters) only once the current history is up
-    // to date for all keyspaces. Until then, an earlier one may hold the only complete backup.
-    if latest.is_covered(None) {
-        let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
-        let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
-        for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
-            if other.is_being_deleted() {
-                probe("backup/history-deletion-resumed");
-                result = result.and(delete_history(location, &other).await);
-                continue;
+
+    let expiry = Expiry::of(location, &mut history, &latest, horizon_ms, pinned).await?;
+    let mut result = expiry.carry_out(location, current).await;
+
+    let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
+    let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
+    for mut other in all.into_iter().filter(|other| !other.name.contains('/')) {
+        if other.is_being_deleted() {
+            result = result.and(finish_deletion(location, &other).await);
+            continue;
+        }
+        if other.until_ms() >= horizon_ms || kept.contains(&other.name) {
+            continue;
+        }
+        other.read_heartbeats(location).await?;
+
+        // If the two were written at the same time, `other` belongs to another backup process that
+        // shares this location, and has a retention period of its own.
+        let is_predecessor = match other.cluster_id() == history.cluster_id() {
+            true => other.start_secs() < history.start_secs(),
+            false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
+        };
+        if !is_predecessor {
+            probe("backup/concurrent-history-kept");
+        } else if other.until_ms() < horizon_ms {
+            probe("backup/earlier-history-kept");
+            let pruned = prune_earlier(location, &mut other).await;
+            if pruned.is_ok() {
+                kept.insert(other.name);
             }
-            if other.until_ms() >= horizon_ms {
-                continue;
-            }
-            let is_lacking = |name: &String| !latest.is_covered(Some(name));
-            if kept.get(&other.name).is_some_and(is_lacking) {
-                continue;
-            }
-            other.read_heartbeats(location).await?;
-            // Delete `other` only if it came before the current history. If the two were written at
-            // the same time, `other` belongs to another backup process that shares this location.
-            let is_predecessor = match other.cluster_id() == history.cluster_id() {
-                true => other.start_secs() < history.start_secs(),
-                false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
-            };
-            if !is_predecessor {
-                probe("backup/concurrent-history-kept");
-            }
-            if is_predecessor && other.until_ms() < horizon_ms {
-                let names = named_keyspaces(location, &other).await;
-                match names.map(|names| names.into_iter().find(is_lacking)) {
-                    Ok(None) => {}
-                    Ok(Some(name)) => {
-                        probe("backup/history-kept-for-keyspace");
-                        kept.insert(other.name, name);
-                        continue;
-                    }
-                    Err(error) => {
-                        result = result.and(Err(error));
-                        continue;
-                    }
-                }
-                probe("backup/history-deletion-begun");
-                result = result.and(delete_history(location, &other).await);
-            }
+            result = result.and(pruned);
         }
     }
     result
 }
 
-/// Returns the named keyspaces that can be restored from the newest state of `history`, in either
-/// format.
-async fn named_keyspaces(location: &Location, history: &History) -> Result<Vec<String>, Error> {
-    let mut names = Vec::new();
-    if history.bases.keys().any(|(keyspace, _)| *keyspace != DEFAULT) {
-        let keyspaces = history.latest(location).await?.unwrap_or_default().keyspaces;
-        let stored =
-            keyspaces.into_iter().filter(|(id, state)| *id != DEFAULT && state.base.is_some());
-        names.extend(stored.map(|(_, state)| state.settings.name));
+/// Reduces a history that has ended to its last states: from the last one in which every keyspace
+/// was up to date, to the newest.
+async fn prune_earlier(location: &Location, history: &mut History) -> Result<(), Error> {
+    let Some(latest) = history.latest(location).await?.filter(State::has_default_base) else {
+        return Ok(());
+    };
+    let stalls = latest.keyspaces.values().filter_map(|it| Some(it.stall.as_ref()?.since_ms));
+    let covered_ms = stalls.map(|since_ms| since_ms.saturating_sub(millis(TOLERANCE)));
+    let horizon_ms = covered_ms.fold(history.until_ms(), u64::min);
+    let expiry = Expiry::of(location, history, &latest, horizon_ms, u64::MAX).await?;
+
+    // Nothing will ever replace a damaged object of this history, so an older state may be its last
+    // good one.
+    if expiry.needs_marker() {
+        let name = Some(history.name.clone());
+        let newest = Selection { history: name, allow_incomplete: true, ..Selection::default() };
+        prepare(location, &newest).await?;
     }
-    if let Some(newest) = history.format1.iter().rfind(|object| object.is_base) {
-        let file = location.download_base(&newest.object_name(&history.name), newest.last).await?;
-        let listed = base::open(&file)?.listed()?.into_values();
-        names.extend(
-            listed
-                .filter(|keyspace| keyspace.phase != Phase::Loading)
-                .map(|keyspace| keyspace.name),
+    expiry.carry_out(location, &history.name).await
+}
+
+/// What has expired in one history.
+struct Expiry {
+    horizon_ms: u64,
+    stored_horizons: Vec<u64>,
+    objects: Vec<String>,
+}
+
+impl Expiry {
+    async fn of(
+        location: &Location,
+        history: &mut History,
+        latest: &State,
+        horizon_ms: u64,
+        pinned: u64,
+    ) -> Result<Expiry, Error> {
+        let stored_horizons = history.horizons.clone();
+        let horizon_ms = stored_horizons.iter().copied().fold(horizon_ms, u64::max);
+        history.horizons.push(horizon_ms);
+        history.sort_and_mark_expired();
+
+        let objects = expired_objects(location, history, horizon_ms, pinned).await?;
+        debug_assert!(
+            needed_objects(history, latest, pinned).iter().all(|name| !objects.contains(name)),
+            "an object that the newest state or an upload needs has expired"
         );
+        Ok(Expiry { horizon_ms, stored_horizons, objects })
     }
-    Ok(names)
+
+    fn needs_marker(&self) -> bool {
+        !self.objects.is_empty() && !self.stored_horizons.contains(&self.horizon_ms)
+    }
+
+    async fn carry_out(mut self, location: &Location, history: &str) -> Result<(), Error> {
+        if self.needs_marker() {
+            probe("backup/pruning-begun");
+            let name = |time_ms| Name::Horizon { time_ms }.object_name(history);
+            location.put(&name(self.horizon_ms), Bytes::new()).await?;
+            self.objects.extend(self.stored_horizons.into_iter().map(name));
+        }
+        delete(location, self.objects).await
+    }
 }
 
 /// Returns the base snapshots of `state`, the segment with each keyspace's last change, and the
@@ -146,15 +155,10 @@ fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> 
     bases.chain(history.segment_objects(&segments)).map(|object| object.name).collect()
 }
 
-/// Deletes a whole history. A marker hides it from readers meanwhile, so that an interrupted
-/// deletion does not leave a history that is listed but cannot be restored.
-async fn delete_history(location: &Location, history: &History) -> Result<(), Error> {
+/// Removes the remains of a history that an earlier release had begun to delete. Its marker hides
+/// it from readers, and so goes last.
+async fn finish_deletion(location: &Location, history: &History) -> Result<(), Error> {
     let marker = Name::Horizon { time_ms: ALL_EXPIRED }.object_name(&history.name);
-    if !history.is_being_deleted() {
-        // Try a delete first. If the store forbids deletes, the history must stay restorable.
-        delete(location, vec![marker.clone()]).await?;
-        location.put(&marker, Bytes::new()).await?;
-    }
     let mut objects = all_objects(history);
     objects.retain(|name| *name != marker);
     delete(location, objects).await?;
@@ -181,7 +185,7 @@ async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
 }
 
 /// Returns the names of all objects in `history`, base snapshots first. Readers of format 1 do
-/// not know the marker of `delete_history`, but ignore a history without base snapshots.
+/// not know the marker of a deletion, but ignore a history without base snapshots.
 fn all_objects(history: &History) -> Vec<String> {
     let old = |is_base| history.format1.iter().filter(move |object| object.is_base == is_base);
     let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });

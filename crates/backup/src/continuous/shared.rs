@@ -58,8 +58,8 @@ pub(super) struct Inner {
     pub written_revisions: BTreeMap<u64, i64>,
     pub covered_ms: u64,
     pub prune_failures: u64,
-    /// The expired histories that pruning has kept, each with the keyspace for which it did so.
-    pub kept_histories: BTreeMap<String, String>,
+    /// The expired histories of which pruning has kept only the newest state.
+    pub kept_histories: BTreeSet<String>,
 }
 
 impl Inner {

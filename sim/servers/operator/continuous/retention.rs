@@ -14,9 +14,16 @@ use std::time::Duration;
 /// The start of the history name of another cluster that shares the location.
 const OTHER_CLUSTER: &str = "1-";
 
+fn has_newest_state_of(pruned: &HistoryListing, whole: &HistoryListing) -> bool {
+    let revisions = |history: &HistoryListing| {
+        Vec::from_iter(history.keyspaces.iter().map(|(it, _)| (it.name.clone(), it.revision)))
+    };
+    pruned.name == whole.name && pruned.problem.is_none() && revisions(pruned) == revisions(whole)
+}
+
 impl Operator {
-    /// Only these may remain, and they must: the newest state, the histories with a keyspace that
-    /// it lacks, and the backup of a cluster that ran at the same time.
+    /// Only these may remain, and they must: the newest state of each history, and the whole
+    /// backup of a cluster that ran at the same time.
     pub(super) async fn expire_everything(
         &mut self,
         mut objects: Objects,
@@ -51,16 +58,15 @@ impl Operator {
         let is_new = continued.is_some_and(|it| it.name != current.name);
         check_at_most("new histories", (usize::from(is_new), 0), &listed)?;
 
-        let is_lacking = |name: &str| current.keyspaces.iter().all(|it| it.0.name != name);
-        others.retain(|other| {
-            other.name.starts_with(OTHER_CLUSTER)
-                || other.name != current.name
-                    && other.keyspaces.iter().any(|(it, _)| it.revision > 0 && is_lacking(&it.name))
-        });
+        others.retain(|other| other.name != current.name);
+        let is_left = |other: &HistoryListing| match other.name.starts_with(OTHER_CLUSTER) {
+            true => listed.contains(other),
+            false => listed.iter().any(|it| has_newest_state_of(it, other)),
+        };
         ensure!(
-            others.iter().all(|it| listed.contains(it)),
+            others.iter().all(is_left),
             "backup-coverage",
-            "pruning must keep {others:?}, but left {listed:?}"
+            "pruning must keep the newest states of {others:?}, but left {listed:?}"
         );
         check_at_most("histories", (listed.len(), 1 + others.len()), &listed)?;
         let is_kept = |name: &str| others.iter().any(|it| name.starts_with(&it.name));

@@ -147,11 +147,10 @@ impl Shared {
             ));
         }
         let logged = std::mem::replace(&mut lock(&self.inner).kept_histories, kept.clone());
-        for (history, keyspace) in kept.iter().filter(|entry| logged.get(entry.0) != Some(entry.1))
-        {
+        for history in kept.difference(&logged) {
             self.log(&format!(
-                "keeping the expired history {history}, because the current history lacks its \
-                 keyspace {keyspace}"
+                "keeping the newest state of the expired history {history}; delete its directory \
+                 once you no longer need it"
             ));
         }
     }
