@@ -21,7 +21,7 @@ use quorate_etcd_api::proto::quorate as pb;
 use quorate_kv::mvcc::watch::{CreateRequest, LargeRevision, WatchOut};
 use quorate_kv::mvcc::{FeedEnd, FeedLimits, KeyspaceView, ReadError};
 use quorate_kv::types::keyspace::keyspace_id;
-use quorate_kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
+use quorate_kv::types::{ApiError, GroupId, KeyRange, LeaseId, NodeId, Phase, StorageError};
 use quorate_raft::probes::probe;
 use ring::digest::{Context, SHA256};
 use std::time::Duration;
@@ -52,6 +52,20 @@ impl KeyspacesService<KeyspaceAccess> {
         Ok(group)
     }
 
+    /// Returns whether nothing keeps the local replica from applying what `leader` commits, so that
+    /// an unchanged applied index means an idle keyspace.
+    fn keeps_up(&self, group: GroupId, leader: NodeId) -> bool {
+        let hears_leader =
+            leader == self.node.member_id() || self.node.outage_towards(leader).is_none();
+
+        !leader.is_none()
+            && hears_leader
+            && self.node.outage().is_none()
+            && self.node.is_group_current(group)
+            && !self.node.disk_report().is_full()
+            && !self.node.long_commands().contains_key(&group)
+    }
+
     pub(super) async fn probe_keyspace(
         &self,
         request: Request<pb::KeyspaceProbeRequest>,
@@ -78,7 +92,7 @@ impl KeyspacesService<KeyspaceAccess> {
         if let Some(stats) = self.node.stats(group)
             && params.unless_applied > 0
             && params.unless_applied == stats.applied.0
-            && !stats.leader.is_none()
+            && self.keeps_up(group, stats.leader)
         {
             // Nothing has been applied since the caller's last poll. Skip the read barrier, which
             // would wake an idle keyspace or load it back into memory.
