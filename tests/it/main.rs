@@ -72,6 +72,7 @@ mod startup;
 mod threads;
 mod tls;
 mod tool_output;
+mod tool_safety;
 mod upgrade;
 
 use quorate_test_support::harness;

@@ -113,6 +113,7 @@ impl Salvage {
                 source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
             );
         }
+        eprint!("{}", super::backup_file::warnings(&image.warnings(), &[]));
         write_image(disk, image, file)?;
         if missing.is_empty() {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());

@@ -55,7 +55,7 @@ pub struct Restore {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     skip_hash_check: bool,
-    /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
+    /// Restore even if the backup lacks some keyspaces, or is known to lack their last writes. The new cluster will lack them too
     #[arg(long)]
     allow_incomplete: bool,
     /// Write the data directory in the format of the previous release. Pass

@@ -167,6 +167,7 @@ pub fn save(
         let warnings: Vec<_> = warnings.map(|it| format!("{}: {it}", data_dir.display())).collect();
         err += &backup_file::warnings(&warnings, &[]);
     }
+    err += &backup_file::warnings(&image.warnings(), &[]);
     let missing = image.missing();
 
     let (name, out) = match to {

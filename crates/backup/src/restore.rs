@@ -168,6 +168,12 @@ pub enum RestoreError {
         MissingKeyspace::list(missing)
     )]
     Incomplete { missing: Vec<MissingKeyspace> },
+    /// The source's own files show that it lacks acknowledged writes, and the caller did not allow
+    /// an incomplete restore.
+    #[error(
+        "the copy lacks the last writes: {0}. To restore without them, pass --allow-incomplete"
+    )]
+    LacksWrites(&'static str),
     /// The WAL that was found or named cannot be replayed onto the store file.
     #[error(
         "cannot use the WAL in {wal}: {why}. Copy the store file and the WAL again. Or pass \

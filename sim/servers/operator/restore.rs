@@ -119,10 +119,15 @@ impl Operator {
             backup::restore_file(&shared, &file.contents[0].0, &options, config)
         };
         let mut outcome = restore(false);
+        let is_behind = matches!(outcome, Err(RestoreError::LacksWrites(_)));
+        if is_behind && file.kind == Kind::DirectoryCopy {
+            is_unchanged(&what, &before, disk)?;
+            outcome = restore(true);
+        }
         if let Ok(report) = &outcome {
             let missing = &report.missing;
             ensure!(
-                missing.is_empty(),
+                missing.is_empty() || is_behind,
                 "operator-state",
                 "{what} succeeded, but lacks {missing:?}"
             );

@@ -20,6 +20,9 @@
 //! | ends before that entry, disagrees with it, or is absent | the store is newer and is used alone |
 //! | starts after that entry | entries in between are lost: refused |
 //!
+//! One member's files need not have every acknowledged write, because a quorum of the others can
+//! commit without this member. If the WAL shows that some are absent, `is_behind` says so.
+//!
 //! Entries beyond the recorded commit index are replayed too, because that index can lag behind the
 //! acknowledged writes (see `quorate_engine::boot::force_new_cluster`).
 
@@ -36,7 +39,7 @@ use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{GroupLog, Wal, WalIdentity, WalOptions};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,6 +69,8 @@ pub struct StoreSource {
     replayed: Option<(PathBuf, u64)>,
     timestamp: Option<Timestamp>,
     warnings: Vec<String>,
+    /// The groups whose WAL records a commit index beyond the entries that could be replayed.
+    behind: BTreeSet<GroupId>,
     /// For a salvaged store, a measure of how much each group has lost.
     losses: BTreeMap<GroupId, u64>,
     /// Keeps the member that owns this store from starting.
@@ -90,6 +95,7 @@ impl StoreSource {
             replayed: None,
             timestamp: modified(disk, path),
             warnings: Vec::new(),
+            behind: BTreeSet::new(),
             losses: BTreeMap::new(),
             _lock: lock,
         };
@@ -184,6 +190,9 @@ impl StoreSource {
                 )),
                 _ => {}
             }
+            if logs.get(&group).is_some_and(|log| log.hard.commit > self.meta(group).applied) {
+                self.behind.insert(group);
+            }
             next = self.applier.groups().find(|other| *other > group);
         }
         if undecided > 0 {
@@ -273,6 +282,36 @@ impl StoreSource {
     /// committed entry that the other replicas have. Comparing revisions would not guarantee that.
     pub fn log_position(&self, group: GroupId) -> Option<(Term, LogIndex)> {
         self.applier.meta(group).map(|meta| (meta.term, meta.applied))
+    }
+
+    /// Returns whether the source is known to lack committed entries of a keyspace that it holds.
+    pub(crate) fn is_behind(&self, group: GroupId) -> bool {
+        self.behind.contains(&group) && self.view(group).is_some()
+    }
+
+    /// Fails if the WAL shows that writes to the keyspace are missing.
+    pub fn check_has_last_writes(&self, group: GroupId) -> Result<(), RestoreError> {
+        if !self.is_behind(group) {
+            return Ok(());
+        }
+        Err(RestoreError::LacksWrites(
+            "the WAL ends before entries that the cluster had committed. Add other members' \
+             directories with `quorate utl snapshot save`",
+        ))
+    }
+
+    /// Returns whether every quorum of `group` includes the member of one of `stores`, so that the
+    /// newest of them has all acknowledged writes. This source supplies the group's voters.
+    pub(crate) fn meets_every_quorum<'a>(
+        &self,
+        group: GroupId,
+        stores: impl IntoIterator<Item = &'a StoreSource>,
+    ) -> bool {
+        let members: BTreeSet<_> =
+            stores.into_iter().map(|store| store.applier.store().identity().node).collect();
+        let voters = &self.meta(group).conf.voters;
+        let absent = voters.iter().filter(|voter| !members.contains(*voter)).count();
+        absent <= voters.len() / 2
     }
 
     /// The WAL's directory and the number of entries that were replayed from it.

@@ -126,6 +126,11 @@ impl Image {
         self.manifest.missing()
     }
 
+    /// Returns one sentence for each keyspace that may lack acknowledged writes.
+    pub fn warnings(&self) -> Vec<String> {
+        self.manifest.warnings()
+    }
+
     /// Builds an export of one keyspace of a store file. Returns `None` unless the store holds the
     /// complete keyspace.
     pub fn export_from_store(store: &StoreSource, group: GroupId) -> Option<Image> {
@@ -172,6 +177,14 @@ impl Image {
         contents.groups.truncate(1);
         contents.listed.clear();
         let mut image = Image::from(contents);
+        let is_confirmed = |group, chosen: &StoreSource| {
+            let holders = stores.iter().filter(|store| store.view(group).is_some());
+            !chosen.is_behind(group) && chosen.meets_every_quorum(group, holders)
+        };
+        if !is_confirmed(GroupId::ROOT, base) {
+            image.mark_default_unconfirmed();
+        }
+
         let mut origins = BTreeMap::from([(GroupId::ROOT, first)]);
         for (&group, listed) in &base.applier().root().catalogue.groups {
             // Match the keyspace by name as well as by group ID. In another store, the same group
@@ -184,7 +197,7 @@ impl Image {
             };
             match newest(group, &has_it).and_then(|(at, store)| Some((at, store.view(group)?))) {
                 Some((at, view)) => {
-                    image.add_view(group, listed, view, true);
+                    image.add_view(group, listed, view, is_confirmed(group, &stores[at]));
                     origins.insert(group, at);
                 }
                 None => image.add_missing(group, listed, base.why_missing(listed)),

@@ -106,7 +106,7 @@ impl Manifest {
         let warning = |entry: &Entry| {
             format!(
                 "keyspace {:?} had no quorum when the snapshot was taken, or was applying a long \
-                 command; its data comes from a single replica and may lack acknowledged writes",
+                 command; its data comes from too few replicas and may lack acknowledged writes",
                 entry.info.name
             )
         };

@@ -2,6 +2,7 @@
 //!
 //! A restore that fails removes the files and directories that it created, and nothing else.
 
+use super::directory::EtcdDirectory;
 use super::reader::Checksum;
 use super::source::{Source, open_with};
 use super::summary::{KeyspaceSummary, summarize};
@@ -26,7 +27,7 @@ pub type BackgroundHash = fn(Checksum) -> Box<dyn FnOnce() -> Result<(), Restore
 pub struct RestoreOptions {
     /// Accepts a snapshot without a SHA-256 at its end, or with a wrong one.
     pub skip_hash_check: bool,
-    /// Accepts a file that lacks keyspaces of its cluster.
+    /// Accepts a file that lacks keyspaces of its cluster, or is known to lack their last writes.
     pub allow_incomplete: bool,
     /// The WAL to replay, if the file is a store.
     pub wal: WalSource,
@@ -60,6 +61,10 @@ pub fn restore_file(
     config: &RestoreConfig,
 ) -> Result<RestoreReport, RestoreError> {
     let source = open_with(disk, path, &options.wal)?;
+    if !options.allow_incomplete {
+        check_has_last_writes(disk, &source)?;
+    }
+
     let replayed = match &source {
         Source::Store(store) => {
             store.check_initialized()?;
@@ -77,6 +82,26 @@ pub fn restore_file(
     // Report a hash mismatch first, because it explains any other error.
     source.wait_for_hash()?;
     Ok(RestoreReport { replayed, ..report? })
+}
+
+/// Fails if the WAL beside a store file shows that the restore would lack writes.
+fn check_has_last_writes(disk: &Arc<dyn Disk>, source: &Source) -> Result<(), RestoreError> {
+    let etcd_wal = match source {
+        Source::Store(store) => {
+            return store.views().try_for_each(|(group, _)| store.check_has_last_writes(group));
+        }
+        Source::Snapshot(snapshot) => snapshot.etcd_wal.as_deref(),
+    };
+
+    // An unreadable WAL proves nothing, and gets only the snapshot's warning.
+    let etcd = etcd_wal.and_then(Path::parent).and_then(|dir| EtcdDirectory::open(disk, dir).ok());
+    if etcd.is_some_and(|etcd| !etcd.is_fresh && etcd.applied < etcd.last) {
+        return Err(RestoreError::LacksWrites(
+            "etcd's WAL has entries that its database lacks, and only etcd can replay them. Start \
+             etcd on the data directory, put any key, and stop etcd with SIGTERM",
+        ));
+    }
+    Ok(())
 }
 
 /// Restores a data directory from any source. A source that lacks keyspaces is rejected unless

@@ -120,7 +120,18 @@ impl RestoreSource for Source {
     }
 
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
-        self.inner().warnings()
+        let mut warnings = self.inner().warnings()?;
+        if let Source::Store(store) = self
+            && store.views().any(|(group, _)| !store.meets_every_quorum(group, [store]))
+        {
+            warnings.push(
+                "these are the files of one member out of several, so they may lack acknowledged \
+                 writes, even those of this member's own clients. `quorate utl snapshot save` \
+                 recovers all from the data directories of a majority"
+                    .into(),
+            );
+        }
+        Ok(warnings)
     }
 
     fn term(&self) -> Result<Term, RestoreError> {
