@@ -18,7 +18,7 @@ use super::inspect::{CONVERTING, open_etcd};
 use super::{Options, StartError, messages};
 use crate::member::{RestoreConfig, RestoreError, RestoreSource as _};
 use quorate_backup::restore::restore_for;
-use quorate_backup::snapshot::EtcdDirectory;
+use quorate_backup::snapshot::{EtcdDirectory, MissingKeyspace};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
 use quorate_engine::runtime::startup;
@@ -39,11 +39,28 @@ pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<
     // meanwhile.
     let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
     let etcd = open_etcd(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
+    let missing = etcd.state.missing().map_err(failed)?;
+    if !missing.is_empty() {
+        return Err(failed(refuse_incomplete(&missing, &source)));
+    }
+
     let root = ClusterState::founded(etcd.members.clone());
     let decided = startup::restart(io, &options.settings(), etcd.cluster, etcd.node, &root).await;
     let decision = decided.map_err(|refusal| messages::refused(options, refusal))?;
     messages::warn_of_differences(io, &options.cluster, &decision).await;
     convert(io, options, etcd, is_resumed).map_err(failed)
+}
+
+/// etcd's tools restore an incomplete snapshot without a word, so the start has to refuse it.
+fn refuse_incomplete(missing: &[MissingKeyspace], member_dir: &Path) -> RestoreError {
+    RestoreError::NoSource(format!(
+        "it was restored from an incomplete snapshot, which lacks {}. Restore a complete backup. \
+         To do without those keyspaces, restore each member into a new directory with `quorate \
+         utl snapshot restore --allow-incomplete`, from that snapshot or, with --skip-hash-check, \
+         from {}",
+        MissingKeyspace::list(missing),
+        member_dir.join("snap/db").display()
+    ))
 }
 
 fn convert(
@@ -62,7 +79,6 @@ fn convert(
     config.cluster = etcd.cluster;
     config.wal_dir = options.boot.wal_dir.clone();
     (config.wal, config.store) = (options.boot.wal, options.boot.store);
-    let missing = etcd.state.missing()?;
     let made_wal_dir = match &config.wal_dir {
         Some(dir) if !disk.exists(dir)? => Some(dir),
         _ => None,
@@ -87,14 +103,6 @@ fn convert(
         let _ = made_wal_dir.map(|dir| disk.remove_dir(dir));
     })?;
     let kept = keep(&**disk, data_dir)?;
-    for keyspace in missing {
-        tracing::warn!(
-            keyspace = keyspace.name,
-            reason = keyspace.reason,
-            "the snapshot that this directory was restored from lacks a keyspace; restore that \
-             keyspace from another backup"
-        );
-    }
     tracing::info!(
         "cluster-id" = %etcd.cluster,
         "local-member-id" = %etcd.node,

@@ -111,6 +111,9 @@ impl Browser {
     }
     /// Saves a snapshot from the backups tab, and returns the file that the page offers for download.
     fn download_snapshot(&self) -> String {
+        self.download_with("Save a snapshot")
+    }
+    fn download_with(&self, button: &str) -> String {
         self.run(
             "window.saved = null;
              HTMLAnchorElement.prototype.click = function () {
@@ -119,7 +122,7 @@ impl Browser {
              URL.createObjectURL = (blob) => (blob.text().then((text) => (window.saved = text)), '#');",
             &[],
         );
-        self.click("Save a snapshot");
+        self.click(button);
         wait::until("the download", || self.run("return window.saved !== null", &[]) == true);
         let saved = self.run("return `${file} ${saved.replace(/[^ -~]+/g, ' ')}`", &[]);
         saved.as_str().expect("text").to_string()
@@ -265,7 +268,9 @@ fn unhealthy_keyspaces_are_named() {
     let page = http_get(&first.client(), link.as_str().expect("a path")).expect("a page");
     assert!(page.1.starts_with("# "), "{page:?}");
     browser.click("backups");
-    assert!(browser.download_snapshot().contains("-incomplete.db "));
+    browser.click("Save a snapshot");
+    browser.shows(&["the snapshot would be incomplete", "staging"]);
+    assert!(browser.download_with("Save what is available").contains("-incomplete.db "));
     browser.shows(&["The snapshot is incomplete", "staging", "--allow-incomplete"]);
     browser.screenshot("backups");
     browser.click("cluster");

@@ -654,6 +654,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ctl(member, &["keyspace", "resume", "half"]).fails("is being restored");
     ctl(member, &["snapshot", "save", &file])
         .fails("\"half\" (the keyspace's restore has not finished)");
+    ok(member, &["snapshot", "save", &file, "--allow-incomplete"]);
     ctl(member, &["keyspace", "restore", "e", &file, "--from=half"]).fails("has no keyspace half");
     let delete = |id: u64| {
         let response =
@@ -719,6 +720,32 @@ fn a_killed_restore_resumes_only_with_the_same_file() {
         code == Some(5) && listed.stderr.contains("keyspace not found")
     });
     assert!(is_one_deleted, "no restore was interrupted before its end");
+
+    // Of two commands with the same source, either can be interrupted without failing the other.
+    let signal = |tool: &std::process::Child, name: &str| {
+        Command::new("kill").args([name, &tool.id().to_string()]).status().expect("it runs");
+    };
+    for interrupted in [0, 1] {
+        let mut attempts =
+            (0..20).map(|n| format!("shared-{interrupted}-{n}")).filter_map(|name| {
+                let mut first = stalled_restore(&name);
+                if row(member, &name)[1] == "loading" {
+                    return Some((first, name));
+                }
+                first.wait().expect("it is ours");
+                None
+            });
+        let (first, name) = attempts.next().expect("one is stalled before its end");
+        let mut tools = [first, stalled_restore(&name)];
+
+        // Nothing shows when the second has joined. If it has not, the test is only weaker.
+        std::thread::sleep(Duration::from_secs(1));
+        signal(&tools[interrupted], "-TERM");
+        tools[interrupted].wait().expect("it is ours");
+        ctl(member, &["keyspace", "limit", &name, "--bytes-per-second=0"]);
+        assert!(tools[1 - interrupted].wait().expect("it is ours").success());
+        assert!(ok(member, &["--keyspace", &name, "get", "k", "--prefix"]) == whole);
+    }
 }
 
 #[test]

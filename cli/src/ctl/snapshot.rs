@@ -1,5 +1,5 @@
 //! The `snapshot save` command, which downloads the cluster's state into a file or to standard
-//! output. If the snapshot lacks keyspaces, it is kept but the command fails.
+//! output. A command that fails leaves an existing file as it was.
 
 use super::connection::ClientChannel;
 use super::{CommandResult, Ctl, Failure, INTERRUPTED, text};
@@ -11,13 +11,16 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::KeyspaceExportRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
-use quorate::backup::{self, MissingKeyspace, Source};
+use quorate::backup::{self, Source};
 use quorate::member::{RestoreError, RestoreSource as _};
 use quorate_engine::io::{Disk, OpenMode, OsDisk};
+use quorate_etcd_api::{
+    ALLOW_INCOMPLETE_HEADER, LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER,
+};
 use ring::digest::{Context, SHA256};
 use std::path::Path;
 use std::sync::Arc;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 #[derive(Subcommand)]
 pub enum Snapshot {
@@ -26,24 +29,36 @@ pub enum Snapshot {
         /// File to write, or - for standard output
         #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
         args: Vec<Destination>,
+        /// Succeed even if some keyspaces are unreachable or have no quorum. If FILE holds a better
+        /// snapshot, that is kept as FILE.previous
+        #[arg(long)]
+        allow_incomplete: bool,
     },
+}
+
+/// What a snapshot is to contain.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    /// What the Snapshot RPC returns: the cluster, or the keyspace that the connection selects.
+    Connected { allow_incomplete: bool },
+    /// The export of this keyspace.
+    Export(&'a str),
 }
 
 impl Snapshot {
     pub(super) async fn run(&self, ctl: &Ctl) -> CommandResult {
-        let Snapshot::Save { args } = self;
+        let Snapshot::Save { args, allow_incomplete } = self;
         let [named] = &args[..] else {
             return Err(Failure::usage("snapshot save expects one argument <filename>"));
         };
-        save(ctl, None, named).await
+        save(ctl, Scope::Connected { allow_incomplete: *allow_incomplete }, named).await
     }
 }
 
-/// Saves a snapshot of the cluster, or of `keyspace`.
-pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, to: &Destination) -> CommandResult {
+pub(super) async fn save(ctl: &Ctl, scope: Scope<'_>, to: &Destination) -> CommandResult {
     match to {
-        Destination::StandardOutput => save_to_output(ctl, keyspace).await,
-        Destination::File(named) => save_to_file(ctl, keyspace, named).await,
+        Destination::StandardOutput => save_to_output(ctl, scope).await,
+        Destination::File(named) => save_to_file(ctl, scope, named).await,
     }
 }
 
@@ -54,37 +69,39 @@ async fn connect(ctl: &Ctl) -> Result<ClientChannel, Failure> {
 }
 
 /// Uses no temporary file, because a container may have no space for one.
-async fn save_to_output(ctl: &Ctl, keyspace: Option<&str>) -> CommandResult {
+async fn save_to_output(ctl: &Ctl, scope: Scope<'_>) -> CommandResult {
     let mut out = StandardOutput::open().map_err(Failure::usage)?;
     let member = connect(ctl).await?;
 
     let unusable = |why| Failure::new(INTERRUPTED, format!("{why}. Discard the output"));
-    let received = receive(member, keyspace, |bytes| out.write(bytes)).await;
-    let Downloaded { left_out, missing, .. } = received.map_err(unusable)?;
+    let received = receive(member, scope, |bytes| out.write(bytes)).await;
+    let downloaded = received.map_err(unusable)?;
     out.finish().map_err(unusable)?;
 
-    if left_out > 0 {
-        let names = missing.map(|names| format!(" ({names})")).unwrap_or_default();
-        return Err(format!(
-            "the snapshot was written, but it is incomplete: it lacks {left_out} of the \
-             keyspaces{names}. Take another snapshot when they are available. To restore this \
-             incomplete snapshot, pass --allow-incomplete to `snapshot restore`"
-        )
-        .into());
+    if let Some(missing) = downloaded.missing {
+        eprintln!("Warning: the snapshot is incomplete: it lacks {missing}");
+    }
+    if !downloaded.is_confirmed {
+        eprintln!(
+            "Warning: a keyspace had no quorum, so the snapshot may lack acknowledged writes. \
+             `snapshot status` names it"
+        );
     }
     Ok(())
 }
 
 /// The download goes to a `.part` file, which is renamed once its checksum is verified.
-async fn save_to_file(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> CommandResult {
+async fn save_to_file(ctl: &Ctl, scope: Scope<'_>, named: &Path) -> CommandResult {
     let file = std::path::absolute(named)?;
     let reserved = PartialFile::beside(&file).map_err(|why| Failure::new(INTERRUPTED, why))?;
     let partial = &reserved.path;
     let member = connect(ctl).await?;
-    let done = download(member, keyspace, partial).await.and_then(|downloaded| {
+    let done = download(member, scope, partial).await.and_then(|downloaded| {
         let saved = open(partial).map_err(|error| error.to_string())?;
-        let incomplete =
-            why_incomplete(&saved, downloaded.left_out).map_err(|error| error.to_string())?;
+        let warnings = saved.warnings().map_err(|error| error.to_string())?;
+        let missing = saved.missing().map_err(|error| error.to_string())?;
+        eprint!("{}", crate::utl::warning_lines(&warnings, &missing));
+
         let name = || {
             // A scheduled job that always writes the same file must not lose its last good backup.
             // So if the existing file is a complete snapshot and the new one is worse, keep the
@@ -96,7 +113,7 @@ async fn save_to_file(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Comman
                 |source: &Source| source.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {
                 is_complete(&old)
-                    && (incomplete.is_some() || is_confirmed(&old) && !is_confirmed(&saved))
+                    && (downloaded.missing.is_some() || is_confirmed(&old) && !warnings.is_empty())
             };
             if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
@@ -110,13 +127,10 @@ async fn save_to_file(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Comman
             OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
         };
         name().map_err(|error| error.to_string())?;
-        Ok((downloaded.version, incomplete))
+        Ok(downloaded.version)
     });
     drop(reserved);
-    let (version, incomplete) = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
-    if let Some(why) = incomplete {
-        return Err(format!("{} was saved, but it is incomplete: {why}", named.display()).into());
-    }
+    let version = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
     say!("Snapshot saved at {}", named.display());
     if !version.is_empty() {
         say!("Server version {version}");
@@ -128,52 +142,29 @@ fn open(file: &Path) -> Result<Source, RestoreError> {
     backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)
 }
 
-/// Prints the snapshot's warnings, and returns a description of the missing keyspaces, if any.
-/// `left_out` is the number of keyspaces that the member reported as omitted.
-fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, RestoreError> {
-    saved.warnings()?.iter().for_each(|warning| eprintln!("Warning: {warning}"));
-    let missing = saved.missing()?;
-    if !missing.is_empty() {
-        return Ok(Some(format!(
-            "it lacks {}. Take another snapshot when the missing keyspaces are available, or from \
-             a member that hosts them. To restore this incomplete snapshot, pass \
-             --allow-incomplete to `snapshot restore`",
-            MissingKeyspace::list(&missing)
-        )));
-    }
-    Ok((left_out > 0).then(|| {
-        format!(
-            "{left_out} keyspaces were left out. The member that took the snapshot runs an older \
-             release, which saves only the keyspaces that are stored on that member. Take the \
-             snapshot from an upgraded member, or run `keyspace export` for each missing keyspace"
-        )
-    }))
-}
-
 struct Downloaded {
     /// The member's version, or empty if the member did not report it.
     version: String,
-    /// Number of keyspaces that are missing from the snapshot, according to the member that sent
-    /// it.
-    left_out: u64,
-    /// The names of the first of them, if the member reported any.
+    /// The keyspaces that the snapshot lacks, in words.
     missing: Option<String>,
+    is_confirmed: bool,
 }
 
-/// Downloads a snapshot into a new file and verifies its checksum. Exports `keyspace` if it is
-/// given, and otherwise calls the Snapshot RPC on `channel`. Returns the member's version, which
-/// may be empty.
-pub async fn fetch(
-    channel: ClientChannel,
-    keyspace: Option<&str>,
-    partial: &Path,
-) -> Result<String, String> {
-    download(channel, keyspace, partial).await.map(|downloaded| downloaded.version)
+fn missing_keyspaces(headers: &MetadataMap) -> Option<String> {
+    let count = headers.get(LEFT_OUT_HEADER)?.to_str().unwrap_or("some");
+    let names = headers.get(MISSING_HEADER).and_then(|names| names.to_str().ok());
+    let names = names.map(|names| format!(" ({names})")).unwrap_or_default();
+    Some(format!("{count} of the keyspaces{names}"))
+}
+
+/// Exports `keyspace` into a new file, and verifies its checksum.
+pub async fn fetch(channel: ClientChannel, keyspace: &str, partial: &Path) -> Result<(), String> {
+    download(channel, Scope::Export(keyspace), partial).await.map(drop)
 }
 
 async fn download(
     channel: ClientChannel,
-    keyspace: Option<&str>,
+    scope: Scope<'_>,
     partial: &Path,
 ) -> Result<Downloaded, String> {
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
@@ -187,7 +178,7 @@ async fn download(
         Ok(())
     };
 
-    let downloaded = receive(channel, keyspace, append).await?;
+    let downloaded = receive(channel, scope, append).await?;
     out.sync_data().map_err(|error| error.to_string())?;
     Ok(downloaded)
 }
@@ -195,18 +186,34 @@ async fn download(
 /// Passes each chunk of a snapshot to `write`, and verifies the checksum.
 async fn receive(
     channel: ClientChannel,
-    keyspace: Option<&str>,
+    scope: Scope<'_>,
     mut write: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<Downloaded, String> {
-    let stream = match keyspace.map(str::to_string) {
-        Some(name) => KeyspacesClient::new(channel).export(KeyspaceExportRequest { name }).await,
-        None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
+    let stream = match scope {
+        Scope::Export(name) => {
+            KeyspacesClient::new(channel).export(KeyspaceExportRequest { name: name.into() }).await
+        }
+        Scope::Connected { allow_incomplete } => {
+            let mut request = tonic::Request::new(pb::SnapshotRequest {});
+            if allow_incomplete {
+                let accepted = MetadataValue::from_static("true");
+                request.metadata_mut().insert(ALLOW_INCOMPLETE_HEADER, accepted);
+            }
+            MaintenanceClient::new(channel).snapshot(request).await
+        }
     };
-    let (metadata, mut stream, _) = stream.map_err(text)?.into_parts();
-    let left_out =
-        metadata.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
-    let missing = metadata.get(MISSING_HEADER).and_then(|names| names.to_str().ok());
-    let missing = missing.map(str::to_string);
+    let (headers, mut stream, _) = stream.map_err(text)?.into_parts();
+
+    // A member of an earlier release sends an incomplete snapshot without being asked to.
+    let missing = missing_keyspaces(&headers);
+    if let Some(missing) = &missing
+        && !matches!(scope, Scope::Connected { allow_incomplete: true })
+    {
+        return Err(format!(
+            "the snapshot would be incomplete: it lacks {missing}. Try again when they are \
+             available, or pass --allow-incomplete"
+        ));
+    }
 
     let mut sum = Context::new(&SHA256);
     let mut last = None;
@@ -229,5 +236,5 @@ async fn receive(
         return Err("the snapshot failed its checksum after the download: run the command again"
             .to_string());
     }
-    Ok(Downloaded { version, left_out: left_out.unwrap_or(0), missing })
+    Ok(Downloaded { version, missing, is_confirmed: !headers.contains_key(UNCONFIRMED_HEADER) })
 }

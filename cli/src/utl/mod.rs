@@ -10,7 +10,7 @@ mod restore;
 mod snapshot;
 mod verify;
 
-pub(super) use backup_file::WalFlags;
+pub(super) use backup_file::{WalFlags, warnings as warning_lines};
 pub(super) use backup_location::temporary;
 
 use super::Exit;

@@ -10,6 +10,10 @@ pub mod proto;
 
 /// The metadata header in which Quorate's tools name the keyspace.
 pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
+/// The request header with which a client accepts a snapshot that lacks keyspaces, if it is `true`.
+pub const ALLOW_INCOMPLETE_HEADER: &str = "quorate-allow-incomplete";
+/// The response header that marks a snapshot in which no quorum has confirmed some keyspace.
+pub const UNCONFIRMED_HEADER: &str = "quorate-unconfirmed";
 /// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
 /// The response header with a comma-separated list of the keyspaces that are missing from a

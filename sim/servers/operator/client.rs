@@ -154,10 +154,22 @@ pub async fn enable_auth(channel: Channel) -> Result<(), Status> {
 }
 
 pub async fn snapshot(channel: Channel) -> Result<Vec<u8>, Status> {
-    let mut chunks = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await?;
+    Ok(snapshot_allowing(channel, false).await?.0)
+}
+
+/// Also returns `allow_incomplete`, for a caller that draws it for each attempt.
+pub async fn snapshot_allowing(
+    channel: Channel,
+    allow_incomplete: bool,
+) -> Result<(Vec<u8>, bool), Status> {
+    let mut request = tonic::Request::new(pb::SnapshotRequest {});
+    let allowed = allow_incomplete.to_string().parse().expect("it is ASCII");
+    request.metadata_mut().insert("quorate-allow-incomplete", allowed);
+
+    let mut chunks = MaintenanceClient::new(channel).snapshot(request).await?;
     let mut file = Vec::new();
     while let Some(chunk) = chunks.get_mut().message().await? {
         file.extend(chunk.blob);
     }
-    Ok(file)
+    Ok((file, allow_incomplete))
 }

@@ -95,15 +95,17 @@ impl Exposure {
         let (recorder, from_us) = (&self.client.world.recorder, self.oldest_state_us());
         recorder.fired(Fault::OperatorStep);
         let homes = reach::homes(&self.client.world);
-        let file = self.client.attempt(client::snapshot(self.client.channel(host))).await;
+        let save = client::snapshot_allowing(self.client.channel(host), self.client.draw(2) == 0);
+        let file = self.client.attempt(save).await;
         // A later step may have replaced the cluster.
-        if let Ok(file) = file
+        if let Ok((file, allow_incomplete)) = file
             && *lock(&self.since_us) == Some(since_us)
         {
             recorder.mattered(Fault::OperatorStep);
             let window = Window { from_us, to_us: recorder.now_us() };
             let contents = vec![("/backup/snapshot.db".into(), file)];
-            let may_lack = self.disturbed.out_of_reach(&self.client.world, host, homes);
+            let out_of_reach = self.disturbed.out_of_reach(&self.client.world, host, homes);
+            let may_lack = if allow_incomplete { out_of_reach } else { Vec::new() };
             lock(&self.saved).push(SavedFile { kind: Kind::Snapshot, window, contents, may_lack });
         }
     }

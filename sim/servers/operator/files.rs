@@ -38,7 +38,7 @@ pub struct SavedFile {
     pub window: Window,
     /// The path and content of each file. The first file is the one passed to the restore.
     pub contents: Vec<(PathBuf, Vec<u8>)>,
-    /// For a snapshot, the keyspaces that were out of reach.
+    /// For a snapshot that was allowed to be incomplete, the keyspaces that were out of reach.
     pub may_lack: Vec<String>,
 }
 
@@ -55,19 +55,22 @@ impl Operator {
     }
 
     /// Keeps a snapshot that `server` has just saved. `homes` are those from when it began.
-    fn keep_snapshot(&mut self, from_us: u64, homes: Vec<Homes>, (file, server): (Vec<u8>, usize)) {
+    fn keep_snapshot(&mut self, from_us: u64, homes: Vec<Homes>, saved: ((Vec<u8>, bool), usize)) {
+        let ((file, allow_incomplete), server) = saved;
+        let out_of_reach = self.exposure.disturbed.out_of_reach(&self.world, server, homes);
         self.files.push(SavedFile {
             kind: Kind::Snapshot,
             window: Window { from_us, to_us: self.now_us() },
             contents: vec![("/backup/snapshot.db".into(), file)],
-            may_lack: self.exposure.disturbed.out_of_reach(&self.world, server, homes),
+            may_lack: if allow_incomplete { out_of_reach } else { Vec::new() },
         });
     }
 
     pub(super) async fn save_snapshot(&mut self) {
         let from_us = self.exposure.oldest_state_us();
         let homes = reach::homes(&self.world);
-        let saved = self.client.retry_anywhere("snapshot", client::snapshot).await;
+        let save = |channel| client::snapshot_allowing(channel, self.chance(2));
+        let saved = self.client.retry_anywhere("snapshot", save).await;
         self.keep_snapshot(from_us, homes, saved);
     }
 
@@ -87,7 +90,8 @@ impl Operator {
         self.expose_starts();
         self.pause(0, 3 * SECOND).await;
         let homes = reach::homes(&self.world);
-        let saved = self.client.retry("snapshot", &others, client::snapshot).await;
+        let save = |channel| client::snapshot_allowing(channel, self.chance(2));
+        let saved = self.client.retry("snapshot", &others, save).await;
         self.keep_snapshot(from_us, homes, saved);
         self.start(down).await?;
         self.recover("a snapshot with a member down").await

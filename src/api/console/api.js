@@ -73,9 +73,9 @@ function authorization(scope) {
   return token ? { Authorization: token } : {};
 }
 
-/** @type {(base: string, path: string, body: object, scope: string, signal?: AbortSignal) => Promise<Response>} */
-async function post(base, path, body, scope, signal) {
-  const headers = { ...authorization(scope), ...(scope && { 'Grpc-Metadata-Quorate-Keyspace': scope }) };
+/** @type {(base: string, path: string, body: object, scope: string, signal?: AbortSignal, more?: object) => Promise<Response>} */
+async function post(base, path, body, scope, signal, more) {
+  const headers = { ...more, ...authorization(scope), ...(scope && { 'Grpc-Metadata-Quorate-Keyspace': scope }) };
   const response = await send(base, path, { method: 'POST', body: JSON.stringify(body), headers, signal });
   // Nothing polls a named keyspace, so its token expires while the page is idle.
   if (response.status === 401 && scope) signOut(scope);
@@ -130,8 +130,8 @@ export const askCluster = (path, body = {}, base = '') => ask(path, body, base, 
 export const poll = (path, body = {}, base = '') => ask(path, body, base, '', patience(base));
 
 // The messages of a stream, until it ends or `signal` ends it. `onHeaders` gets the headers of the response.
-export async function* stream(path, body, signal, { scope = keyspace(), onHeaders } = {}) {
-  const response = await post('', `/v3/${path}`, body, scope, signal);
+export async function* stream(path, body, signal, { scope = keyspace(), headers, onHeaders } = {}) {
+  const response = await post('', `/v3/${path}`, body, scope, signal, headers);
   if (!response.ok) await refused(response);
   onHeaders?.(response.headers);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

@@ -6,7 +6,7 @@ use crate::api::responses::large_response::EarlyCheck;
 use crate::api::responses::step_stream::unfold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
-use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER};
+use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER};
 use std::future::poll_fn;
 use std::pin::Pin;
 use tonic::body::Body as TonicBody;
@@ -72,7 +72,7 @@ async fn next_chunk(
 /// Converts the response of a streaming RPC to one line per message. It waits for the first
 /// message, because an error before that message determines the HTTP status.
 pub async fn stream(response: Response<TonicBody>, kind: MessageDescriptor) -> Response<TonicBody> {
-    let metadata = [LEFT_OUT_HEADER, MISSING_HEADER].map(|name| {
+    let metadata = [LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER].map(|name| {
         let passed = HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?;
         Some((passed, response.headers().get(name)?.clone()))
     });

@@ -168,9 +168,10 @@ impl Maintenance for MaintenanceService<KeyspaceAccess> {
             // request's extensions.
             let relay = request.extensions().get().cloned().unwrap_or_default();
             let user = caller_of(&request).map(|login| login.caller.user);
-            snapshot::of_cluster(&self.node, relay, user).await?
+            let allow_incomplete = snapshot::allows_incomplete(request.metadata());
+            snapshot::of_cluster(&self.node, relay, user, allow_incomplete).await?
         } else {
-            snapshot::stream(&self.node, &self.node, false).await?
+            snapshot::of_keyspace(&self.node).await?
         };
         Ok(response.map(|stream| right.guard(stream)))
     }

@@ -173,8 +173,9 @@ async fn a_long_command_is_reported_and_a_snapshot_has_the_state_before_it() {
     let name = root.logger().keyspace(TENANT).unwrap();
     let series = format!("quorate_long_command_seconds{{keyspace=\"{name}\",command=\"Txn\"}}");
     assert!(page.finish().contains(&series));
-    let snapshot =
-        snapshot::of_cluster(&KeyspaceAccess::new(root), Arc::default(), None).await.unwrap();
+    let snapshot = snapshot::of_cluster(&KeyspaceAccess::new(root), Arc::default(), None, false)
+        .await
+        .unwrap();
     assert!(!snapshot.metadata().contains_key(LEFT_OUT_HEADER));
     assert!(root.long_commands().contains_key(&TENANT));
     root.shared.state.send(ApplyWorkerJob::Abandon);

@@ -120,6 +120,7 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     wait_for_value(at, &["--keyspace=pair", "--user=root:tenant"], "who", "pair");
 }
 
+#[requires(etcdctl)]
 #[test]
 fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     let mut old = Cluster::start("incomplete", 3, &[]);
@@ -131,15 +132,21 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     old.members[2].kill();
     let here = &old.members[0];
     wait_for_value(here, &["--keyspace=kept"], "who", "kept");
-    let saved = ctl(here, &["snapshot", "save", &file]);
-    saved.fails("it is incomplete: it lacks keyspace \"lost\" (m3: unreachable). ");
+    let good = std::fs::read(&file).expect("a snapshot");
+    ctl(here, &["snapshot", "save", &file]).fails("all of keyspace \"lost\" (m3: unreachable)");
+    assert!(std::fs::read(&file).expect("a snapshot") == good, "the good file was replaced");
+    let (_, json) = post_with_host(&here.client(), "localhost", "/v3/maintenance/snapshot", "{}");
+    assert!(json.contains("would be incomplete") && json.contains("alone"), "{json}");
+
+    let saved = ctl(here, &["snapshot", "save", &file, "--allow-incomplete"]);
+    assert!(saved.code == 0 && saved.stderr.contains("\"lost\" is missing"), "{saved:?}");
     assert!(saved.stderr.contains("keyspace \"alone\" had no quorum"), "{saved:?}");
-    ctl(here, &["snapshot", "save", "-"]).fails("it lacks 1 of the keyspaces (lost)");
     let previous = utl(&["snapshot", "status", &format!("{file}.previous"), "--keyspaces"]);
     assert!(previous.stdout.contains("lost, serving"), "{previous:?}");
     here.wait_for_log(&["the snapshot is incomplete", "lost"]);
-    let (_, json) = post_with_host(&here.client(), "localhost", "/v3/maintenance/snapshot", "{}");
-    assert!(json.contains("grpc-metadata-quorate-keyspaces-missing: lost\r\n"));
+    let alone = path(&old, "alone.db");
+    let saved = ctl(here, &["--keyspace=alone", "snapshot", "save", &alone]);
+    assert!(saved.code == 0 && saved.stderr.contains("had no quorum"), "{saved:?}");
 
     let status = utl(&["snapshot", "status", &file]);
     assert_eq!(status.stdout.trim().split(", ").count(), 4, "{status:?}");
@@ -150,6 +157,13 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     let mut new = Cluster::prepare("incomplete-again", 1, &[]);
     restore(&new, &file, &[]).fails("keyspace \"lost\" (m3: unreachable). Use a complete backup");
     assert!(!new.members[0].data_dir.exists());
+    let by_etcd = path(&old, "by-etcdctl");
+    here.ctl().ok(&["snapshot", "restore", &file, "--data-dir", &by_etcd]);
+    let url = format!("http://127.0.0.1:{}", crate::harness::free_port());
+    let peer_url = format!("--listen-peer-urls=http://127.0.0.1:{}", crate::harness::free_port());
+    let urls = ["--listen-client-urls", &url, "--advertise-client-urls", &url, &peer_url];
+    tool("quorate", &[&["--data-dir", &by_etcd][..], &urls].concat())
+        .fails("an incomplete snapshot, which lacks keyspace \"lost\"");
     let restored = restore(&new, &file, &["--allow-incomplete"]);
     assert!(restored.code == 0 && restored.stderr.contains("\"lost\" is missing"), "{restored:?}");
     start(&mut new);
@@ -287,7 +301,13 @@ fn each_keyspace_is_taken_from_the_image_in_which_it_is_newest() {
     let mut new = Cluster::prepare("images-again", 1, &[]);
     let store = format!("{}/member/snap/db", old.members[0].data_dir.display());
     restore(&new, &store, &[]).fails("it lacks keyspace \"tenant\" (its replicas are on m2)");
+    let alone = utl(&["snapshot", "status", &store]).stderr;
+    assert!(alone.contains("one member out of several"), "{alone}");
+    let minority = tool("quorateutl", &["snapshot", "save", &path(&old, "one.db"), &dirs[1]]);
+    assert!(minority.stderr.contains("keyspace \"default\" had no quorum"), "{minority:?}");
+
     let saved = utl(&["snapshot", "save", &file, &dirs[1], &dirs[0], &dirs[2]]).stderr;
+    assert!(!saved.contains("may lack acknowledged"), "{saved}");
     let from = |name: &str| saved.lines().find(|line| line.contains(name)).expect("a line");
     assert!(!from("\"default\"").ends_with("m2.data"), "{saved}");
     assert!(from("\"tenant\"").ends_with("m2.data"), "{saved}");

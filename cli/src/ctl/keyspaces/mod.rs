@@ -128,7 +128,8 @@ pub enum Keyspace {
     Delete {
         /// Keyspace name
         name: String,
-        /// Delete the keyspace immediately instead of after 24 hours; this cannot be undone
+        /// Delete the keyspace immediately instead of after 24 hours. This cannot be undone, so
+        /// save its data with `keyspace export` first if you may need it
         #[arg(long)]
         now: bool,
     },
@@ -259,7 +260,9 @@ impl Keyspace {
                     pb::KeyspaceChangeRequest { name: name.clone(), limits, ..Default::default() };
                 print_keyspace(ctl, &client.change(request).await?.into_inner())
             }
-            Keyspace::Export { name, file } => snapshot::save(ctl, Some(name), file).await,
+            Keyspace::Export { name, file } => {
+                snapshot::save(ctl, snapshot::Scope::Export(name), file).await
+            }
             Keyspace::Restore { new, origin } => new.restore(ctl, origin).await,
             Keyspace::Clone { source, new } => new.clone_of(ctl, source).await,
             Keyspace::Suspend { name } => {
@@ -314,7 +317,8 @@ async fn voting_members(ctl: &Ctl) -> Result<u64, Failure> {
 fn awaits_deletion(name: &str) -> Failure {
     Failure::from(format!(
         "keyspace {name} is scheduled for deletion, so its name is still taken. Run `keyspace \
-         delete {name} --now` to free the name, or `keyspace resume {name}` to keep the keyspace"
+         resume {name}` to keep the keyspace. To free the name, save the data with `keyspace \
+         export {name} FILE`, and then run `keyspace delete {name} --now`"
     ))
 }
 

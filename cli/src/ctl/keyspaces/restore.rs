@@ -1,10 +1,13 @@
 //! The `keyspace restore` and `keyspace clone` commands, which create a keyspace from a backup. The
 //! new keyspace is either loaded completely or removed.
+//!
+//! Commands with the same name and source share one load, which is how a killed one is resumed. A
+//! command that fails removes only a keyspace that it has created, and the others then start again.
 
 mod settings;
 
 use super::super::{CommandResult, Ctl, Failure, INTERRUPTED, interrupted, snapshot};
-use super::{bytes, credentials, explain, print_keyspace};
+use super::{bytes, credentials, explain, phase_of, print_keyspace};
 use crate::client::connection::RETRY_DELAY;
 use crate::client::password;
 use crate::common::progress::Progress;
@@ -22,7 +25,7 @@ use quorate::kv::auth::AuthState;
 use quorate::kv::codec::load::encode_chunk;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::load::LoadChunk;
-use quorate::kv::types::{GroupId, Phase};
+use quorate::kv::types::{ApiError, GroupId, Phase};
 use quorate::member::{RestoreError, RestoreSource as _};
 use quorate_engine::io::{Disk, OsDisk, biased_select, tokio_backend};
 use quorate_engine::types::version::{ClusterVersion, QUORATE_VERSION};
@@ -76,8 +79,8 @@ pub struct Origin {
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: do not fail if the keyspace's backup ends before the requested
-    /// time. Restore its last backed-up state instead
+    /// Restore the keyspace's last available state, even if a continuous backup ends before the
+    /// requested time, or a store file's WAL is known to lack the last writes
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -85,7 +88,7 @@ pub struct Origin {
 }
 
 /// Yields the chunks of a keyspace, and then `None`.
-type ChunkSource<'a> = &'a mut dyn FnMut() -> Result<Option<LoadChunk>, RestoreError>;
+type ChunkSource<'a> = Box<dyn FnMut() -> Result<Option<LoadChunk>, RestoreError> + 'a>;
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Failure {
@@ -105,7 +108,7 @@ impl NewKeyspace {
     pub(super) async fn clone_of(&self, ctl: &Ctl, source: &str) -> CommandResult {
         let file = temporary("clone");
         let done = async {
-            snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
+            snapshot::fetch(ctl.connection.any_stream().await?, source, &file).await?;
             // Fetch the source keyspace's quota, limits and replica count with a separate request,
             // because a member of an older release leaves them out of the exported snapshot.
             let list = pb::KeyspaceListRequest { name: source.into() };
@@ -129,7 +132,7 @@ impl NewKeyspace {
             return self.restore_continuous(ctl, origin).await;
         }
         origin.state.refuse_for_file()?;
-        self.restore_file(ctl, &origin.file, origin.from.as_deref(), &origin.wal).await
+        self.restore_file(ctl, origin).await
     }
 
     async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
@@ -154,23 +157,20 @@ impl NewKeyspace {
         let (report, (info, replicas)) = (&prepared.report, prepared.settings());
         let settings = Settings::of(info, replicas);
         let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
-        let mut replay = prepared.replay()?;
-        let skip_revisions = self.bump_revision.unwrap_or(0);
-        self.create(ctl, &load_inputs, &mut || replay.next_chunk(skip_revisions), settings).await?;
+        let open_chunks = || -> Result<ChunkSource<'_>, Failure> {
+            let mut replay = prepared.replay()?;
+            Ok(Box::new(move || replay.next_chunk(self.bump_revision.unwrap_or(0))))
+        };
+        self.create(ctl, &load_inputs, open_chunks, settings).await?;
         eprint!("{}", describe(report));
         Ok(())
     }
 
     /// Restores one keyspace from a snapshot or store file: the keyspace named `from`, or the
     /// file's default keyspace if `from` is `None`.
-    async fn restore_file(
-        &self,
-        ctl: &Ctl,
-        file: &Path,
-        from: Option<&str>,
-        wal: &WalFlags,
-    ) -> CommandResult {
-        let source = wal.open(file)?;
+    async fn restore_file(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
+        let (file, from) = (&origin.file, origin.from.as_deref());
+        let source = origin.wal.open(file)?;
         source.verify_checksum()?;
         let name = &self.name;
         let has_namesake = source.missing()?.iter().any(|keyspace| keyspace.name == *name)
@@ -206,6 +206,12 @@ impl NewKeyspace {
             )
             .into());
         }
+        if let Source::Store(store) = &source
+            && !origin.allow_incomplete
+        {
+            store.check_has_last_writes(keyspace.group)?;
+        }
+
         let settings = Settings::from(&keyspace);
         match source {
             Source::Snapshot(snapshot) => {
@@ -235,18 +241,40 @@ impl NewKeyspace {
         group: GroupId,
         settings: Settings,
     ) -> CommandResult {
-        let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision.unwrap_or(0))?;
+        let open_chunks = || -> Result<ChunkSource<'_>, Failure> {
+            let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision.unwrap_or(0))?;
+            Ok(Box::new(move || chunks.next_chunk()))
+        };
         // These inputs determine the data to load, so they identify this restore. If the command is
         // killed and rerun with the same inputs, the server resumes the interrupted restore.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        self.create(ctl, &format!("{load_inputs:?}"), &mut || chunks.next_chunk(), settings).await
+        self.create(ctl, &format!("{load_inputs:?}"), open_chunks, settings).await
+    }
+
+    /// Creates the keyspace and loads the chunks into it. If it is removed meanwhile, as by another
+    /// command that shared the load and has failed, this one starts again once.
+    async fn create<'a>(
+        &self,
+        ctl: &Ctl,
+        load_inputs: &str,
+        open_chunks: impl Fn() -> Result<ChunkSource<'a>, Failure>,
+        settings: Settings,
+    ) -> CommandResult {
+        let removed = tonic::Status::from(ApiError::KeyspaceNotFound);
+        match self.try_create(ctl, load_inputs, open_chunks()?, settings.clone()).await {
+            Err(failure) if failure.text.contains(removed.message()) => {
+                eprintln!("Another command has removed the partly loaded keyspace; starting again");
+                self.try_create(ctl, load_inputs, open_chunks()?, settings).await
+            }
+            done => done,
+        }
     }
 
     /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
     /// determines the chunks. A hash of `load_inputs` is sent as the load ID, by which the server
     /// recognizes a rerun of the same restore.
-    async fn create(
+    async fn try_create(
         &self,
         ctl: &Ctl,
         load_inputs: &str,
@@ -254,6 +282,7 @@ impl NewKeyspace {
         mut settings: Settings,
     ) -> CommandResult {
         let interrupted = interrupted()?;
+        let is_shared = phase_of(ctl, &self.name).await.is_some();
         let load_inputs = digest(&SHA256, load_inputs.as_bytes());
         let copies = match self.copies {
             Some(copies) => copies,
@@ -314,7 +343,7 @@ impl NewKeyspace {
                         keyspace's quota (--quota), the server's --quota-backend-bytes, or the \
                         free disk space of a member";
                 }
-                if delete_partial(ctl, &created).await.is_err() {
+                if is_shared || delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
                         "; a partly restored keyspace may remain: run `keyspace list {}` to see \
                          whether it exists",
@@ -340,7 +369,7 @@ async fn cluster_version(ctl: &Ctl) -> Result<ClusterVersion, Failure> {
 async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
-    chunks: ChunkSource<'_>,
+    mut chunks: ChunkSource<'_>,
     mut skipper: ChunkSkipper,
     settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {

@@ -18,7 +18,7 @@ use super::remote::Fetcher;
 use super::with_timeout;
 use crate::api::errors;
 use crate::api::services::access::{KeyspaceAccess, MayLag};
-use quorate_backup::snapshot::{Contents, Image};
+use quorate_backup::snapshot::{Contents, Image, MissingKeyspace};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{File, Mono};
 use quorate_engine::types::placement::Members;
@@ -51,31 +51,37 @@ const BARRIERS_MAX: usize = 256;
 enum Source {
     Confirmed(KeyspaceView),
     Export(Arc<dyn File>),
+    /// The state from before a long command that is still being applied.
+    Busy(KeyspaceView),
     Unconfirmed(KeyspaceView),
     Missing(String),
 }
 
 struct Gathering<'a> {
     node: &'a KeyspaceAccess,
-    fetcher: Fetcher,
-    /// Whether a read barrier has confirmed that the default keyspace has a quorum.
+    /// Whether a read barrier has confirmed that `node`'s own keyspace has a quorum.
     is_confirmed: bool,
     /// The start time of each group's first failed attempt.
     failing: BTreeMap<GroupId, Mono>,
 }
 
+pub struct Gathered {
+    pub image: Image,
+    /// The keyspaces that the image has without a quorum, although the default keyspace has one. If
+    /// that has none either, the snapshot is the one that etcd saves from a surviving member.
+    pub stale: Vec<MissingKeyspace>,
+}
+
+/// Returns whether a quorum has confirmed that the local replica of `node`'s keyspace is current.
+pub async fn confirm(node: &KeyspaceAccess) -> Result<bool, Status> {
+    Ok(Gathering::begin(node).await?.is_confirmed)
+}
+
 /// Collects all keyspaces into a snapshot image, each from the best available source. `node` is the
 /// default keyspace's handle.
-pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, Status> {
+pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Gathered, Status> {
     let unix_ms = node.wall_ms();
-    let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
-    gathering.is_confirmed = gathering.confirm_default().await;
-    if !gathering.is_confirmed && gathering.could_confirm(GroupId::ROOT) {
-        return Err(Status::unavailable(
-            "quorate: this member is behind the cluster, so its snapshot would lack acknowledged \
-             writes; take the snapshot from another member",
-        ));
-    }
+    let mut gathering = Gathering::begin(node).await?;
 
     let root = node.cluster_state();
     let mut found = BTreeMap::new();
@@ -91,7 +97,7 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
             let listed = |group: &GroupId| &*root.catalogue.groups[group];
             let tried = groups.iter().map(|group| gathering.try_local(*group, listed(group)));
             for (group, local) in groups.iter().zip(join_all(tried.collect()).await) {
-                match gathering.resolve(*group, listed(group), local).await {
+                match gathering.resolve(&fetcher, *group, listed(group), local).await {
                     Some(it) => drop(found.insert(*group, it)),
                     None => pending.push(*group),
                 }
@@ -108,7 +114,7 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
     if gathering.is_confirmed
         && found.values().any(|source| !matches!(source, Source::Confirmed(_)))
     {
-        gathering.confirm_default().await;
+        gathering.confirm_own().await;
     }
     node.check_served()?;
 
@@ -119,11 +125,19 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
         image.mark_default_unconfirmed();
     }
 
+    let mut stale = Vec::new();
     for (group, found) in found {
         let Some(listed) = now.catalogue.groups.get(&group) else { continue };
         match found {
             Source::Confirmed(view) => image.add_view(group, listed, view, true),
-            Source::Unconfirmed(view) => image.add_view(group, listed, view, false),
+            Source::Busy(view) => image.add_view(group, listed, view, false),
+            Source::Unconfirmed(view) => {
+                image.add_view(group, listed, view, false);
+                if gathering.is_confirmed {
+                    let reason = "it has no quorum, so this member may lack its last writes".into();
+                    stale.push(MissingKeyspace { name: listed.keyspace.name.clone(), reason });
+                }
+            }
             Source::Missing(reason) => image.add_missing(group, listed, reason),
             Source::Export(file) => {
                 if let Err(error) = image.add_export(group, listed, file) {
@@ -132,10 +146,23 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Image, St
             }
         }
     }
-    Ok(image)
+    Ok(Gathered { image, stale })
 }
 
-impl Gathering<'_> {
+impl<'a> Gathering<'a> {
+    /// Confirms `node`'s own keyspace. Fails if that has a quorum, but this member is behind.
+    async fn begin(node: &'a KeyspaceAccess) -> Result<Gathering<'a>, Status> {
+        let mut gathering = Gathering { node, is_confirmed: true, failing: BTreeMap::new() };
+        gathering.is_confirmed = gathering.confirm_own().await;
+        if !gathering.is_confirmed && gathering.could_confirm(node.group()) {
+            return Err(Status::unavailable(
+                "quorate: this member is behind the cluster, so its snapshot would lack \
+                 acknowledged writes; take the snapshot from another member",
+            ));
+        }
+        Ok(gathering)
+    }
+
     /// Returns the group's voters according to this member's copy of the cluster state.
     fn voters(&self, group: GroupId) -> Members {
         let root = self.node.cluster_state();
@@ -176,16 +203,16 @@ impl Gathering<'_> {
             && !self.node.long_commands().contains_key(&group)
     }
 
-    async fn confirm_default(&mut self) -> bool {
-        let node = self.node;
-        self.failing.remove(&GroupId::ROOT);
+    async fn confirm_own(&mut self) -> bool {
+        let (node, group) = (self.node, self.node.group());
+        self.failing.remove(&group);
         loop {
             let began = node.now();
-            let timeout = self.timeout(self.reaches_majority(GroupId::ROOT));
+            let timeout = self.timeout(self.reaches_majority(group));
             if with_timeout(node, timeout, node.read_barrier()).await == Some(Ok(())) {
                 return true;
             }
-            if !self.should_retry(GroupId::ROOT, began) {
+            if !self.should_retry(group, began) {
                 return false;
             }
             node.sleep_until(node.now() + RETRY_PAUSE).await;
@@ -219,6 +246,7 @@ impl Gathering<'_> {
     /// should be retried.
     async fn resolve(
         &mut self,
+        fetcher: &Fetcher,
         group: GroupId,
         listed: &CatalogueEntry,
         local: Option<Result<KeyspaceView, String>>,
@@ -263,7 +291,7 @@ impl Gathering<'_> {
                 failed(member, "unreachable");
                 continue;
             }
-            match self.fetcher.fetch(&listed.keyspace.name, member, timeout).await {
+            match fetcher.fetch(&listed.keyspace.name, member, timeout).await {
                 Ok(file) => return Some(Source::Export(file)),
                 Err(why) => failed(member, &why),
             }
@@ -273,6 +301,7 @@ impl Gathering<'_> {
             return None;
         }
         Some(match self.fallback(group, listed).await {
+            Some(view) if node.long_commands().contains_key(&group) => Source::Busy(view),
             Some(view) => Source::Unconfirmed(view),
             None if failures.is_empty() => {
                 Source::Missing("no member has a complete replica".into())

@@ -15,18 +15,22 @@ use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
 use crate::api::services::access::KeyspaceAccess;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SlicedWork, slice_steps};
+use gather::Gathered;
 use quorate_backup::snapshot::{
     Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter,
 };
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::proto::etcdserverpb as pb;
-use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER};
+use quorate_etcd_api::{
+    ALLOW_INCOMPLETE_HEADER, LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER,
+};
 use quorate_kv::types::etcd_version::STORAGE_VERSION;
 use quorate_kv::types::{ApiError, StorageError};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::codegen::BoxStream;
+use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
 
 /// The request header with which a member asks for a keyspace's last applied state, should a long
@@ -35,6 +39,8 @@ pub(super) const LAST_APPLIED_HEADER: &str = "quorate-last-applied";
 /// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
 /// snapshot file lists all missing keyspaces.
 const MISSING_NAMES_MAX: usize = 50;
+/// The same for an error's text, which is a header too, and has a reason for each name.
+const REFUSAL_NAMES_MAX: usize = 5;
 /// Maximum number of bytes by which the store file's unused space may grow during a snapshot
 /// download. Writes normally reuse the pages of outdated data. They cannot reuse pages that the
 /// snapshot still has to read, so the file grows instead.
@@ -98,16 +104,34 @@ pub async fn stream(
     Ok(send(node, image, permit))
 }
 
+/// Streams a snapshot of the named keyspace that the client is connected to.
+pub async fn of_keyspace(
+    node: &KeyspaceAccess,
+) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
+    let is_confirmed = gather::confirm(node).await?;
+    stream(node, node, !is_confirmed).await
+}
+
+pub fn allows_incomplete(metadata: &MetadataMap) -> bool {
+    metadata.get(ALLOW_INCOMPLETE_HEADER).is_some_and(|value| value == "true")
+}
+
 /// Streams a snapshot of every keyspace. `user` must already have been verified as an
 /// administrator.
 pub async fn of_cluster(
     node: &KeyspaceAccess,
     relay: Arc<Relay>,
     user: Option<String>,
+    allow_incomplete: bool,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let permit = node.acquire_read_permit().await?;
-    let image = gather::gather(node, remote::Fetcher::new(node, relay, user)).await?;
+    let Gathered { image, stale } =
+        gather::gather(node, remote::Fetcher::new(node, relay, user)).await?;
     let missing = image.missing();
+    if !allow_incomplete && (!missing.is_empty() || !stale.is_empty()) {
+        return Err(refuse_incomplete(&[missing, stale].concat()));
+    }
+
     let mut response = send(node, image, permit);
 
     if !missing.is_empty() {
@@ -126,6 +150,23 @@ pub async fn of_cluster(
     Ok(response)
 }
 
+/// Returns the error for a client that would take an incomplete snapshot for a good one. Its code is
+/// one that etcd's clients do not retry.
+fn refuse_incomplete(lacking: &[MissingKeyspace]) -> Status {
+    let named = &lacking[..lacking.len().min(REFUSAL_NAMES_MAX)];
+    let mut list = MissingKeyspace::list(named);
+    if lacking.len() > named.len() {
+        list += &format!(" and {} more", lacking.len() - named.len());
+    }
+
+    tracing::warn!(count = lacking.len(), missing = list, "refused an incomplete snapshot");
+    Status::failed_precondition(format!(
+        "quorate: the snapshot would be incomplete: it cannot include all of {list}. Try again \
+         when `quorate ctl keyspace list` shows no problem, or save what is available with \
+         `quorate ctl snapshot save --allow-incomplete`"
+    ))
+}
+
 /// Refuses the contents if they are only a part of a source's data.
 fn complete(contents: Contents) -> Result<Contents, ApiError> {
     let is_copying = contents.groups.iter().any(|(_, view)| view.is_copying());
@@ -137,6 +178,7 @@ fn send(
     image: Image,
     permit: ReadPermit,
 ) -> Response<BoxStream<pb::SnapshotResponse>> {
+    let is_confirmed = image.warnings().is_empty();
     let download = Download {
         next: Some(start_next_chunk(node, SnapshotWriter::of_image(image))),
         sent_bytes: 0,
@@ -144,7 +186,12 @@ fn send(
         free_bytes_at_start: node.unused_file_bytes(),
         _place: permit,
     };
-    Response::new(chunk_stream(node, download, ResponseTimeouts::BACKUP, next))
+
+    let mut response = Response::new(chunk_stream(node, download, ResponseTimeouts::BACKUP, next));
+    if !is_confirmed {
+        response.metadata_mut().insert(UNCONFIRMED_HEADER, 1.into());
+    }
+    response
 }
 
 async fn next(
