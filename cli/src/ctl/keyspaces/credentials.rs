@@ -26,8 +26,8 @@ pub(super) async fn cluster_has_auth(ctl: &Ctl) -> Result<bool, Failure> {
 /// Returns the error for a creation that has failed after it may have set a password.
 pub(super) fn password_not_printed(name: &str, failure: Failure) -> Failure {
     let text = format!(
-        "{}: keyspace {name} may exist with a password that was not printed. Run `keyspace delete \
-         {name} --now`, and create it again",
+        "{}: keyspace {name} may exist with a password that was not printed. Unless another \
+         command has printed one, run `keyspace delete {name} --now`, and create it again",
         failure.text
     );
     Failure::new(failure.code, text)
@@ -65,6 +65,7 @@ pub(super) async fn print(ctl: &Ctl, name: &str, password: &str) -> CommandResul
         Err(failure) => return Err(password_not_printed(name, failure)),
     };
 
+    crate::output_file::make_output_private();
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
         // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the

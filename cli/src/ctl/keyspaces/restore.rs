@@ -278,7 +278,7 @@ impl NewKeyspace {
         &self,
         ctl: &Ctl,
         load_inputs: &str,
-        chunks: ChunkSource<'_>,
+        mut chunks: ChunkSource<'_>,
         mut settings: Settings,
     ) -> CommandResult {
         let interrupted = interrupted()?;
@@ -304,14 +304,14 @@ impl NewKeyspace {
             settings.root_password = password::generate()?;
         }
         let mut source_has_auth = false;
-        let chunks = &mut || {
+        let chunks: ChunkSource<'_> = Box::new(|| {
             let chunk = chunks()?;
             if let Some(LoadChunk { end: Some(end), .. }) = &chunk {
                 source_has_auth =
                     AuthState::load(end.users.clone()).is_ok_and(|it| it.is_enabled());
             }
             Ok(chunk)
-        };
+        });
 
         let mut client = KeyspacesClient::new(ctl.member().await?);
         let created = match client.create(create).await {
