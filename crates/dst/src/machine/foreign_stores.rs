@@ -5,8 +5,8 @@ use super::User;
 use crate::ensure;
 use crate::kit::invariants::{Checked, Violation};
 use crate::world::World;
-use quorate_engine::boot::force_new_cluster::{Tail, stand_alone};
-use quorate_engine::boot::{BootError, boot, engine::Engine, left_out};
+use quorate_engine::boot::force_new_cluster::{Tail, retry_left_out, stand_alone};
+use quorate_engine::boot::{BootError, boot, engine::Engine};
 use quorate_engine::extension::ApplyHooks;
 use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use quorate_engine::managed::{Managed, Services};
@@ -119,9 +119,9 @@ impl World<User<'_>> {
         copy.kill_process();
         stand_alone(disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
 
-        let before = left_out::retry(&disk, &config).map_err(failed)?;
+        let before = retry_left_out(&disk, &config).map_err(failed)?;
         copy.flip_bit(&label, 0);
-        let after = left_out::retry(&disk, &config).map_err(failed)?;
+        let after = retry_left_out(&disk, &config).map_err(failed)?;
         copy.crash();
 
         let applier = boot(disk, config).map_err(failed)?.state.applier;

@@ -19,7 +19,7 @@
 
 use super::engine::Engine;
 use super::left_out::{Causes, LeftOut};
-use super::{BootConfig, BootError, Bootstrap, boot_with};
+use super::{BootConfig, BootError, Bootstrap, boot, boot_with};
 use crate::StateMachine;
 use crate::apply::Applier;
 use crate::io::Disk;
@@ -69,7 +69,7 @@ pub fn caught_up<M: StateMachine>(
 }
 
 /// Applies one group's Raft log, unless its replica fails.
-pub(super) fn catch_up<M: StateMachine>(
+fn catch_up<M: StateMachine>(
     member: &mut Engine<M>,
     group: GroupId,
     tail: Tail,
@@ -194,8 +194,37 @@ pub(crate) fn stand_alone_after<M: StateMachine>(
     Ok(names)
 }
 
+/// Makes this stopped member the only voter of each left-out group that works again. Returns the others.
+pub fn retry_left_out<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<M>,
+) -> Result<Causes, BootError> {
+    let LeftOut { gap, groups } = LeftOut::read(&**disk, &config.data_dir)?;
+    if groups.is_empty() {
+        return Ok(Causes::new());
+    }
+
+    let mut member = boot(disk.clone(), config.clone())?;
+    for &group in &groups {
+        catch_up(&mut member, group, Tail::Kept)?;
+    }
+
+    let applier = &mut member.state.applier;
+    applier.save_each_or_fail_it()?;
+    let starts = applier.restart_alone(gap, config.core.node, |group| groups.contains(&group));
+    if !starts.is_empty() {
+        probe("restore/left-out-group-returns");
+    }
+    restart_logs(&mut member, starts)?;
+
+    let mut failed = member.state.applier.quarantine_causes();
+    failed.retain(|group, _| groups.contains(group));
+    LeftOut { gap, groups: failed.keys().copied().collect() }.write(&**disk, &config.data_dir)?;
+    Ok(failed)
+}
+
 /// Writes a checkpoint, and then restarts each group's Raft log at its index and term in `starts`.
-pub(super) fn restart_logs<M: StateMachine>(
+fn restart_logs<M: StateMachine>(
     member: &mut Engine<M>,
     mut starts: Vec<(GroupId, LogIndex, Term)>,
 ) -> Result<(), BootError> {

@@ -12,15 +12,11 @@
 //! second quorum in the old cluster. A crash in between leaves the groups without one until the call is
 //! repeated.
 
-use super::force_new_cluster::{Tail, catch_up, restart_logs};
-use super::{BootConfig, BootError, boot, side_file};
-use crate::StateMachine;
+use super::side_file;
 use crate::io::Disk;
 use crate::types::{GroupId, StorageError};
-use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 
 const FILE: &str = "member/left-out-groups";
 
@@ -52,33 +48,4 @@ impl LeftOut {
         let line = Vec::from_iter(numbers.map(|number| number.to_string())).join(" ");
         side_file::set(disk, &data_dir.join(FILE), (!self.groups.is_empty()).then_some(&line))
     }
-}
-
-/// Makes this stopped member the only voter of each left-out group that works again. Returns the others.
-pub fn retry<M: StateMachine>(
-    disk: &Arc<dyn Disk>,
-    config: &BootConfig<M>,
-) -> Result<Causes, BootError> {
-    let LeftOut { gap, groups } = LeftOut::read(&**disk, &config.data_dir)?;
-    if groups.is_empty() {
-        return Ok(Causes::new());
-    }
-
-    let mut member = boot(disk.clone(), config.clone())?;
-    for &group in &groups {
-        catch_up(&mut member, group, Tail::Kept)?;
-    }
-
-    let applier = &mut member.state.applier;
-    applier.save_each_or_fail_it()?;
-    let starts = applier.restart_alone(gap, config.core.node, |group| groups.contains(&group));
-    if !starts.is_empty() {
-        probe("restore/left-out-group-returns");
-    }
-    restart_logs(&mut member, starts)?;
-
-    let mut failed = member.state.applier.quarantine_causes();
-    failed.retain(|group, _| groups.contains(group));
-    LeftOut { gap, groups: failed.keys().copied().collect() }.write(&**disk, &config.data_dir)?;
-    Ok(failed)
 }

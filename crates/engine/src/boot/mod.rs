@@ -17,7 +17,7 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
-pub mod left_out;
+mod left_out;
 #[doc(hidden)]
 pub mod force_record;
 #[doc(hidden)]
@@ -193,7 +193,7 @@ pub fn boot<M: StateMachine>(
     boot_without(disk, config, &Causes::new())
 }
 
-/// Like `boot`, but the replicas of the groups that `left_out::retry` has returned start as failed.
+/// Like `boot`, but the replicas of the groups that `retry_left_out` has returned start as failed.
 pub(crate) fn boot_without<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,

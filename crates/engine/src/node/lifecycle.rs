@@ -250,7 +250,7 @@ async fn open(
     frontend.token = identity::token(config);
 
     // This must wait for every store, because the member then opens them all again.
-    let left_out = boot::left_out::retry(&io.disk, &boot)?;
+    let left_out = boot::force_new_cluster::retry_left_out(&io.disk, &boot)?;
     boot.extension.patience = patience;
 
     let mut engine = boot::boot_without(io.disk.clone(), boot, &left_out)?;
