@@ -190,12 +190,13 @@ fn writes_nothing_newer(commit: &str, version: u32) {
 }
 
 #[test]
-fn a_cluster_created_at_version_1_writes_nothing_newer() {
+fn a_cluster_created_at_version_5_writes_nothing_newer() {
     let mut cluster = crate::harness::Cluster::start("compat-held", 1, &[HOLD]);
     let member = &mut cluster.members[0];
     tool(&["ctl", &format!("--endpoints={}", member.client()), "put", "key", "value"]);
     member.terminate();
-    assert!(read(&member.data_dir, 1).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
+    let rows = replicated_rows(&read(&member.data_dir, 5));
+    assert!(rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
 }
 
 /// The source directories that define the disk format, as (module name in tests/compat/disk/,
