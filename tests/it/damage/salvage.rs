@@ -203,7 +203,7 @@ fn a_keyspace_whose_users_are_lost_is_closed() {
     let member = &mut cluster.members[0];
     ok(member, &["keyspace", "create", "team"]);
     for keyspace in ["--keyspace=default", "--keyspace=team"] {
-        ok(member, &[keyspace, "user", "add", "<lost user>:pw"]);
+        ok(member, &[keyspace, "user", "add", "<lost user>", "--no-password"]);
     }
     stop_with_two_checkpoints(member);
     assert!(flip_in(&store(member), "<lost user>") > 1);
@@ -217,7 +217,9 @@ fn a_keyspace_whose_users_are_lost_is_closed() {
     let password =
         output.stdout.split_once("root in the default keyspace: ").expect("a password").1;
     let root = format!("--user=root:{}", password.trim());
-    assert!(ok(new, &[&root, "get", &key(5)]).contains(&key(5)));
-    ctl(new, &[&root, "--keyspace=team", "get", "k"]).fails("authentication failed");
-    ok(new, &[&root, "--keyspace=root@team", "auth", "disable"]);
+    // The password has the default bcrypt cost, which takes seconds on a busy machine.
+    let slow = "--command-timeout=60s";
+    assert!(ok(new, &[&root, slow, "get", &key(5)]).contains(&key(5)));
+    ctl(new, &[&root, slow, "--keyspace=team", "get", "k"]).fails("authentication failed");
+    ok(new, &[&root, slow, "--keyspace=root@team", "auth", "disable"]);
 }

@@ -107,7 +107,8 @@ fn a_copy_of_a_source_without_auth_is_closed_too() {
         ctl --keyspace=moved migrate start --source-endpoints $net.4:2379 --open
         ctl --keyspace=moved migrate status --wait; quorate ctl --keyspace=moved get k | grep copied
     "#;
-    run_script("closed-copies", &(commands("recovery/README.md") + script), "127.3.141", &[]);
+    let script = format!("export ETCD_BCRYPT_COST=4\n{}{script}", commands("recovery/README.md"));
+    run_script("closed-copies", &script, "127.3.141", &[]);
 }
 
 #[requires(quorate)]

@@ -9,7 +9,6 @@ use crate::member::logins::{AuthFollower, Login};
 use crate::member::watches::WatchOutput;
 use quorate_kv::mvcc::watch::WatchOut;
 use quorate_kv::types::{ApiError, KeyRange};
-use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, VecDeque};
 use tonic::Status;
 
@@ -61,7 +60,6 @@ impl WatchRights {
         }
 
         let Some(cause) = &self.cause else { return Ok(()) };
-        probe("watch/right-ended");
         Err(right_ended(cause.clone()))
     }
 
