@@ -202,8 +202,11 @@ fn a_keyspace_whose_users_are_lost_is_closed() {
     let mut cluster = filled("salvage-users", 1);
     let member = &mut cluster.members[0];
     ok(member, &["keyspace", "create", "team"]);
+
+    // The passwords have the default bcrypt cost, which takes seconds on a busy machine.
+    let slow = "--command-timeout=60s";
     for keyspace in ["--keyspace=default", "--keyspace=team"] {
-        ok(member, &[keyspace, "user", "add", "<lost user>", "--no-password"]);
+        ok(member, &[keyspace, "user", "add", "<lost user>:pw", slow]);
     }
     stop_with_two_checkpoints(member);
     assert!(flip_in(&store(member), "<lost user>") > 1);
@@ -217,8 +220,6 @@ fn a_keyspace_whose_users_are_lost_is_closed() {
     let password =
         output.stdout.split_once("root in the default keyspace: ").expect("a password").1;
     let root = format!("--user=root:{}", password.trim());
-    // The password has the default bcrypt cost, which takes seconds on a busy machine.
-    let slow = "--command-timeout=60s";
     assert!(ok(new, &[&root, slow, "get", &key(5)]).contains(&key(5)));
     ctl(new, &[&root, slow, "--keyspace=team", "get", "k"]).fails("authentication failed");
     ok(new, &[&root, slow, "--keyspace=root@team", "auth", "disable"]);
