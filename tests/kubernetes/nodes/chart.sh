@@ -340,7 +340,7 @@ lose_volumes() {
   local pods=("${@/#/copy-}")
   create_volumes copy "$@"
   kubectl delete pvc "${pods[@]/#/data-}" --wait=false
-  kubectl delete pod "${pods[@]}"
+  kubectl delete pod "${pods[@]}" --wait=false
 
   for pod in "${pods[@]}"; do
     eventually prints 'exitCode: 78' kubectl get pod "$pod" -o yaml
@@ -405,7 +405,7 @@ step_lost_volumes() {
 
   create_volumes store 0 1 2
   kubectl delete pvc data-store-{0,1,2} --wait=false
-  kubectl delete pod store-{0,1,2}
+  kubectl delete pod store-{0,1,2} --wait=false
   eventually ctl store-0 put precious "in the empty cluster"
 
   manual helm.md "$heading" 1 | follow
