@@ -17,9 +17,9 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
-mod left_out;
 #[doc(hidden)]
 pub mod force_record;
+mod left_out;
 #[doc(hidden)]
 pub mod marker_file;
 #[doc(hidden)]
