@@ -199,7 +199,6 @@ use segment::Segment;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use writer::Write;
 
 /// Identifies the member that owns a WAL. It is stored in every segment header and seeds the
 /// checksums of all batches.

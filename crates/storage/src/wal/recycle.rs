@@ -439,7 +439,7 @@ impl Wal {
         if !due || self.unsynced.is_some() {
             return Ok(false);
         }
-        let is_written = self.write_if_space(super::Write::default())?;
+        let is_written = self.write_copies_if_space()?;
         self.try_sync()?;
         Ok(is_written)
     }

@@ -4,10 +4,11 @@
 //! be read until the caller supplies a copy with the same checksum. That copy is appended to the
 //! WAL as a `Kind::Copied` record, so nothing is ever overwritten in place.
 
+use super::Wal;
 use super::location::EntryLocation;
 use super::segment::{FORMAT, damage};
+use super::writer::Write;
 use super::writer::{Copies, Need, segment_length};
-use super::{Wal, Write};
 use crate::io::reread::is_medium_error;
 use crate::types::{Entry, GroupId, LogIndex, StorageError, Term};
 use quorate_raft::probes::probe;

@@ -278,6 +278,11 @@ impl Wal {
         self.append(Write { copies: &copies, ..write }).map(|()| true)
     }
 
+    /// Like `write_if_space`, for a batch without new records.
+    pub(super) fn write_copies_if_space(&mut self) -> Result<bool, StorageError> {
+        self.write_if_space(Write::default())
+    }
+
     /// Returns the length of the new segment that a batch of the size `need` requires, or `None` if
     /// the batch fits into the current segment.
     pub(super) fn next_length(&self, need: Need) -> Option<u64> {
