@@ -92,14 +92,24 @@ async fn remove_other_members(
     members.extend(replayed.members.clone());
     members.remove(&identity.node);
     let others: Vec<Member> = members.into_values().collect();
+
+    let skip_revisions = || {
+        let groups = replayed.catalogue.groups.keys().copied().chain([GroupId::ROOT]);
+        LostWrites::read(&*io.disk, &config.data_dir, identity.incarnation)
+            .and_then(|mut lost| lost.add(&*io.disk, groups))
+            .map_err(|error| failed(error.into()))
+    };
+
+    // The directory may be an old copy, which lacks writes although no member is lost.
     if others.is_empty() {
         probe("startup/force-ignored-when-alone");
         tracing::info!(
-            "--force-new-cluster has no effect: this member is already the only member of its \
-             cluster"
+            "--force-new-cluster only skips revisions: this member is already the only member of \
+             its cluster"
         );
-        return Ok(());
+        return skip_revisions();
     }
+
     let alive = reachable(io, &others, identity.cluster, config.core.election_ms()).await;
     if !alive.is_empty() {
         probe("startup/force-ignored-for-live-peer");
@@ -120,11 +130,7 @@ async fn remove_other_members(
         }));
     }
 
-    let groups = replayed.catalogue.groups.keys().copied().chain([GroupId::ROOT]);
-    LostWrites::read(&*io.disk, &config.data_dir, identity.incarnation)
-        .and_then(|mut lost| lost.add(&*io.disk, groups))
-        .map_err(|error| failed(error.into()))?;
-
+    skip_revisions()?;
     force_new_cluster::stand_alone_reporting(
         io.disk.clone(),
         config.clone(),

@@ -85,6 +85,18 @@ fn a_command_ends_before_the_next_holder_starts() {
 }
 
 #[test]
+fn the_children_of_an_interrupted_command_end_before_the_release() {
+    let cluster = Cluster::start("lock-interrupted", 1, &[]);
+    let script = "exec 9>running; flock 9; sleep 60 & touch started; wait";
+    let holder = Process::spawn(&mut ctl(&cluster, &["lock", "job", "--", "sh", "-c", script]));
+    wait::until("the command starts", || cluster.dir.path().join("started").exists());
+
+    holder.signal(Signal::TERM);
+    assert_fails(holder);
+    assert!(!is_running(&cluster) && !is_locked(&cluster));
+}
+
+#[test]
 fn a_command_is_stopped_if_no_renewal_succeeds() {
     let cluster = Cluster::start("lock-no-renewal", 1, &[]);
     let holder = stubborn_holder(&cluster, "--ttl=4");

@@ -176,6 +176,22 @@ fn a_restore_for_an_older_release_skips_revisions_too() {
 }
 
 #[test]
+fn a_forced_copy_of_a_single_member_skips_revisions() {
+    let mut cluster = Cluster::start("skip-forced-copy", 1, &[]);
+    let member = &mut cluster.members[0];
+    assert_eq!(Client(member, "default").put("saved"), 2);
+
+    // The member cannot know whether its directory is a copy from before later writes.
+    member.terminate();
+    member.add_flag("--force-new-cluster");
+    member.start();
+    member.wait_until_serving();
+
+    Client(member, "default").assert_skipped(3);
+    Client(member, "default").assert_history_is_kept();
+}
+
+#[test]
 fn a_forced_cluster_skips_the_revisions_of_the_lost_members() {
     for flags in [&[][..], &[HOLD]] {
         let mut cluster = Cluster::start("skip-forced", 3, flags);

@@ -119,8 +119,8 @@ pub async fn main(args: &[OsString]) -> CommandResult {
     }
 }
 
-/// Returns the command's exit code, if it ends by itself. Otherwise it gets `grace` between SIGTERM and
-/// SIGKILL.
+/// Returns the command's exit code, unless the lease runs out first. Processes that must be stopped get
+/// `grace` between SIGTERM and SIGKILL.
 async fn supervise(
     command: &mut Command,
     link: &mut UnixStream,
@@ -136,20 +136,27 @@ async fn supervise(
     let descendants = Descendants::track()?;
     let child = start(command)?;
 
-    loop {
+    let mut was_asked_to_stop = false;
+    let outcome = loop {
         // A renewal's eight bytes arrive together, so dropping a pending read loses none.
         biased_select! {
-            _ = sigchld.recv() => if let Reaped::Command(code) = reap(Some(child)) {
-                return Ok(code);
+            _ = sigchld.recv() => match reap(Some(child)) {
+                Reaped::Command(Some(code)) if !was_asked_to_stop => return Ok(code),
+                // An interrupted shell leaves its work running, which must not outlast the lock.
+                Reaped::Command(code) => break Ok(code.unwrap_or(1)),
+                Reaped::All | Reaped::SomeStillRun => {}
             },
-            _ = sigterm.recv() => _ = kill_process(child, Signal::TERM),
+            _ = sigterm.recv() => {
+                was_asked_to_stop = true;
+                _ = kill_process(child, Signal::TERM);
+            },
             renewal = link.read_u64() => match renewal {
                 Ok(time) => trusted_until = decode_time(time),
-                Err(_) => break,
+                Err(_) => break Err(Failure::new(1, NOT_RENEWED)),
             },
-            () = sleep_until(trusted_until - grace) => break,
+            () = sleep_until(trusted_until - grace) => break Err(Failure::new(1, NOT_RENEWED)),
         }
-    }
+    };
 
     descendants.terminate().map_err(not_stopped)?;
     let all_ended = async {
@@ -160,7 +167,7 @@ async fn supervise(
     _ = tokio::time::timeout_at(trusted_until.min(Instant::now() + grace), all_ended).await;
 
     descendants.kill().map_err(not_stopped)?;
-    Err(Failure::new(1, NOT_RENEWED))
+    outcome
 }
 
 /// Starts the command in the tool's process group, and then leaves that group. So the terminal's
@@ -183,8 +190,8 @@ fn start(command: &mut Command) -> Result<Pid, Failure> {
 
 /// What `reap` has found.
 enum Reaped {
-    /// The command has ended with this exit code, which is 1 after a signal.
-    Command(u8),
+    /// The command has ended with this exit code, or without one by a signal.
+    Command(Option<u8>),
     /// No child is left.
     All,
     SomeStillRun,
@@ -196,7 +203,7 @@ fn reap(command: Option<Pid>) -> Reaped {
         match rustix::process::wait(WaitOptions::NOHANG) {
             Ok(Some((pid, status))) if Some(pid) == command => {
                 let code = status.exit_status().and_then(|code| u8::try_from(code).ok());
-                return Reaped::Command(code.unwrap_or(1));
+                return Reaped::Command(code);
             }
             Ok(Some(_)) => {}
             Ok(None) => return Reaped::SomeStillRun,
