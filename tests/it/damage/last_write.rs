@@ -33,6 +33,7 @@ fn survives_zeroed_sector(member: &mut Member, keyspace: &str) {
 #[test]
 fn a_single_member_keeps_its_last_write() {
     let mut cluster = Cluster::start("last-write", 1, &[]);
+    cluster.members[0].wait_for_log(&["raised the cluster version"]);
     survives_zeroed_sector(&mut cluster.members[0], "default");
 }
 

@@ -371,8 +371,14 @@ impl<M: StateMachine> Trial<M> {
             return self.accept_loss(damaged);
         }
         self.start(0..1)?;
-        if members == 1 && matches!(self.case, Case::TornEverywhere | Case::LargeFlipped) {
+        if (self.case, members) == (Case::TornEverywhere, 1) {
             return self.expect_value(0..1, LAST);
+        }
+        if (self.case, members) == (Case::LargeFlipped, 1) {
+            // A zone that long is refused when it is applied, so only the log shows that it was kept.
+            self.expect_value(0..1, FIRST)?;
+            return self
+                .expect(!self.has_discarded(), "the write must be taken from its second copy");
         }
         if self.case == Case::TornOnFullDisk {
             self.cluster.with(|world| world.block_overwrites(0))?;

@@ -117,6 +117,9 @@ impl<M: StateMachine> Core<M> {
         self.facts.peers.forget_versions(&cluster.removed);
         self.upgrade.on_cluster_changed(&self.facts, &mut self.decisions);
         self.propose_version();
+
+        // A new cluster's first writes must not wait a tick for the format that protects them.
+        self.repair.follow_cluster_version(&self.facts, &mut self.decisions);
         if self.facts.is_superseded() {
             self.shutdown.stop_now(StopReason::IncarnationRefused);
         }
