@@ -170,7 +170,7 @@ async fn supervise(
     outcome
 }
 
-/// Starts the command in the tool's process group, and then leaves that group. So the terminal's
+/// Starts the command in the tool's process group, and then leaves the session. So the terminal's
 /// signals, and those that freeze or kill the whole job, reach the command but not the supervisor.
 fn start(command: &mut Command) -> Result<Pid, Failure> {
     crate::huge_pages::restore();
@@ -184,7 +184,10 @@ fn start(command: &mut Command) -> Result<Pid, Failure> {
     };
 
     let child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
-    rustix::process::setpgid(None, None).map_err(io::Error::from)?;
+
+    // A new group in the same session would not do. The command's exit would then orphan the tool's group,
+    // and the kernel sends SIGHUP to such a group if one of its processes is stopped.
+    rustix::process::setsid().map_err(io::Error::from)?;
     Ok(Pid::from_child(&child))
 }
 
