@@ -94,9 +94,13 @@ impl<S: AsyncRead + Unpin> HalfClose<S> {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ahead::End,
                 Err(error) => return Poll::Ready(error),
             };
-            // hyper may be waiting for this input.
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+
+            // hyper may be waiting for this input. It would also poll the handler again, which a
+            // cancelled request must not get.
+            if self.ahead != Ahead::End || !self.request.is_cancellable.load(Relaxed) {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
         }
         if self.ahead != Ahead::End {
             return Poll::Pending;

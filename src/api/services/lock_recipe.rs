@@ -20,6 +20,7 @@ use crate::member::stored_events::StoredEvents;
 use crate::member::watches::WatchOutput;
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
+use quorate_engine::io::yield_now;
 use quorate_etcd_api::proto::etcdserverpb::ResponseHeader;
 use quorate_kv::auth::Need;
 use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
@@ -168,6 +169,9 @@ impl Recipe {
             let ([found], _) = self.first_keys([read]).await?;
             let owned =
                 found.filter(|it| create_revision.is_none_or(|at| at == it.create_revision));
+
+            // If this thread was descheduled, the read can end before the connection has had a turn.
+            yield_now().await;
 
             // Without a key, the transaction changes nothing, but still checks the right to write.
             let txn = deletion_of(&key, owned.as_ref().map_or(0, |it| it.mod_revision));
