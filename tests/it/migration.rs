@@ -7,6 +7,7 @@ mod two_writers;
 use crate::harness::{
     Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, http, http_get, quorate,
 };
+use crate::http_client::{HttpClient, b64};
 use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
 use quorate_test_support::ca::{CertificateAuthority, Subject};
@@ -186,10 +187,11 @@ fn etcd_with_tls_and_auth_becomes_a_keyspace_and_its_credentials_stay_hidden() {
 
     let snapshot = dir.join("all.db");
     ok(new, &format!("--user=root:own snapshot save {}", snapshot.display()));
+    let login = format!("Basic {}", b64("root:own"));
     let shown = [
         String::from_utf8_lossy(&std::fs::read(snapshot).unwrap()).into_owned(),
         migrate("status -w json").stdout,
-        http_get(&new.client(), "/metrics").unwrap().1,
+        HttpClient::new(&new.client()).with("Authorization", &login).get("/metrics").1,
         new.log_text(),
     ];
     assert!(shown[0].contains("shop/b") && shown[2].contains("phase=\"forwarding\""));

@@ -309,6 +309,8 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "initial-state-mismatch",
         "same snapshot",
     ),
+    ("A restore misses some members", down, "unreachable", "its log output says why"),
+    ("`--force-new-cluster` is left", |_| {}, "", ""),
     ("`--wal-dir` is wrong", down, "unreachable", "its log output says why"),
 ];
 

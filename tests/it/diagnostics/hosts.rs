@@ -165,7 +165,7 @@ fn a_full_disk() {
 #[test]
 fn overload_a_deleted_file_and_damage() {
     Scene::run("diagnose-files", |mut scene| {
-        scene.ctl(0, "keyspace create shop");
+        scene.ctl(0, "keyspace create shop --open");
         scene.ctl(0, "keyspace limit shop --keys=1");
         let put = |key| ctl(&scene.cluster.members[0], &["--keyspace=shop", "put", key, "v"]);
         assert!(
