@@ -182,7 +182,6 @@ impl History {
     pub fn model(&self, group: GroupId) -> &Model {
         &self.groups[&group].model
     }
-    /// Returns the time until which a client may rely on the lease, if any was promised.
 
     /// Returns the command that has created `revision`.
     pub fn command_of(&self, group: GroupId, revision: i64) -> Option<&Command> {
@@ -190,6 +189,7 @@ impl History {
         applied.find(|it| it.outcome.revision == revision).map(|it| &it.command)
     }
 
+    /// Returns the time until which a client may rely on the lease, if any was promised.
     pub fn lease_promised_until(&self, group: GroupId, id: LeaseId) -> Option<u64> {
         self.groups.get(&group)?.leases.trusted_until(id)
     }

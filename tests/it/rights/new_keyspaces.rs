@@ -49,9 +49,8 @@ async fn a_new_keyspace_is_closed_unless_its_creator_opens_it() {
                     .expect_err("closed from the start");
             }
         };
-        let (first, second) = tokio::select! {
-            biased;
-            both = async { tokio::join!(create(&request), create(&request)) } => both,
+        let (first, second) = quorate_engine::biased_select! {
+            both = futures_util::future::join(create(&request), create(&request)) => both,
             () = anonymous => unreachable!("it tries without end"),
         };
         assert_eq!([first, second].map(|it| it.expect(name)), [KeyspacePhase::Serving; 2]);
