@@ -265,7 +265,8 @@ impl Operator {
     }
 
     /// Starts the member with its WAL moved, an unrelated file beside the WAL, or a forgotten
-    /// `--force-new-cluster`. At least one peer runs, so it must ignore that flag.
+    /// `--force-new-cluster`. At least one peer runs, so it must ignore that flag. Without peers the flag is a
+    /// recovery, which `force_new_cluster` checks.
     async fn start_with_harmless_changes(&self, host: usize) -> Checked {
         let (disk, wal) = (self.disk(host), self.wal_dir(host));
         let flag = match self.client.draw(3) {
@@ -275,7 +276,7 @@ impl Operator {
                 remove_files(&disk, &wal);
                 Some(("wal-dir", moved))
             }
-            1 => Some(("force-new-cluster", "true".to_owned())),
+            1 if self.world.plan.members > 1 => Some(("force-new-cluster", "true".to_owned())),
             _ => {
                 put_file(
                     &disk,
