@@ -54,6 +54,7 @@ fn top_and_diagnose_write_nothing_and_report_unreachable_members() {
 fn written_bytes_are_counted_by_cause_and_verify_reads_the_wal() {
     let mut cluster = Cluster::start("causes", 1, &[]);
     let member = &mut cluster.members[0];
+    member.wait_for_log(&["raised the cluster version"]);
     let address = member.client();
     let written = |cause: &str| -> u64 {
         let name = format!("quorate_disk_written_bytes_total{{cause=\"{cause}\"}} ");
@@ -83,5 +84,7 @@ fn written_bytes_are_counted_by_cause_and_verify_reads_the_wal() {
         bytes.iter_mut().skip(50_000).take(8).for_each(|byte| *byte ^= 1);
         std::fs::write(file.path(), bytes).expect("it is ours");
     }
-    verify().fails(".wal is damaged at offset");
+
+    // A single member stores its entries twice.
+    verify().fails(".wal: one of two copies of a WAL record is damaged");
 }

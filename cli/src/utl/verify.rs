@@ -107,7 +107,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     text += &list_damaged_entries(&wal.damaged_entries);
     for path in &wal.damaged_segments {
-        writeln!(text, "{}: one of two copies of the WAL metadata is damaged", path.display())?;
+        writeln!(text, "{}: one of two copies of a WAL record is damaged", path.display())?;
     }
     let problems = damaged.len() + wal.damaged_segments.len();
     if problems > 0 {
