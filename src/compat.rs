@@ -2025,6 +2025,7 @@ mod wrappers {
                 | EngineEvent::SnapshotTooLarge(_)
                 | EngineEvent::TransferFailed(..)
                 | EngineEvent::Impaired(_)
+                | EngineEvent::DiskStalled(_)
                 | EngineEvent::Blocked(_)
                 | EngineEvent::VerdictsChanged(_)
                 | EngineEvent::ClusterVersionRaised(_)

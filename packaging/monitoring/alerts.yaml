@@ -20,14 +20,16 @@ groups:
       - alert: QuorateQuorumAtRisk
         expr: |
           count by (job) (
-            max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0
-              unless on (job, Remote) quorate_member_is_learner == 1
+            (
+              max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0
+                or min by (job, Remote) (quorate_member_counts_towards_quorum) == 0
+            ) unless on (job, Remote) quorate_member_is_learner == 1
           ) >= floor((max by (job) (count by (job, instance) (quorate_member_is_learner == 0)) - 1) / 2)
         for: 3m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}: the cluster cannot tolerate another member failure"
-          description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the unreachable members now."
+          description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the members that are unreachable or sync nothing."
       - alert: QuorateMemberDown
         expr: max by (job, Remote) (etcd_network_active_peers{job=~".*(etcd|quorate).*"}) == 0
         for: 10m
@@ -91,6 +93,13 @@ groups:
         annotations:
           summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} is full"
           description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+      - alert: QuorateMemberOutOfService
+        expr: count by (job, instance) (quorate_out_of_service)
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.instance }} cannot serve its clients by itself"
+          description: "It forwards their calls while it reaches a member that can. Run 'quorate ctl diagnose'."
       - alert: QuorateDiskStalled
         expr: max by (job, instance, file) (quorate_disk_stalled_seconds) > 5
         labels: { severity: critical }

@@ -90,7 +90,7 @@ tests:
           - exp_labels: { job: quorate, severity: critical }
             exp_annotations:
               summary: "quorate: the cluster cannot tolerate another member failure"
-              description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the unreachable members now."
+              description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the members that are unreachable or sync nothing."
       - { eval_time: 15m, alertname: QuorateMemberDown }
       - eval_time: 25m
         alertname: QuorateMemberDown
@@ -320,3 +320,29 @@ tests:
           - { labels: '{alertname="QuorateMigrationBehind",keyspace="late"}', value: 1 }
           - { labels: '{alertname="QuorateMigrationDiverged",keyspace="other"}', value: 1 }
           - { labels: '{alertname="QuorateMigrationSourceRunning",keyspace="rare"}', value: 1 }
+  # All members are connected, but the WAL of one hangs.
+  - interval: 1m
+    input_series:
+      - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="b"}', values: '1x10' }
+      - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="c"}', values: '1x10' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="a"}', values: '0x10' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="b"}', values: '0x10' }
+      - { series: 'quorate_member_is_learner{job="quorate",instance="a",Remote="c"}', values: '0x10' }
+      - { series: 'quorate_member_counts_towards_quorum{job="quorate",instance="a",Remote="c"}', values: '1x4 0x5' }
+      - { series: 'quorate_out_of_service{job="quorate",instance="c",cause="disk"}', values: '_x5 1x5' }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: QuorateQuorumAtRisk }
+      - eval_time: 9m
+        alertname: QuorateQuorumAtRisk
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations:
+              summary: "quorate: the cluster cannot tolerate another member failure"
+              description: "Losing one more voting member leaves the cluster without a quorum, unless it has lost it already. Restart or replace the members that are unreachable or sync nothing."
+      - eval_time: 9m
+        alertname: QuorateMemberOutOfService
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: c, severity: warning }
+            exp_annotations:
+              summary: "Member c cannot serve its clients by itself"
+              description: "It forwards their calls while it reaches a member that can. Run 'quorate ctl diagnose'."

@@ -1,8 +1,8 @@
 //! The entry point for every client request. A [`Front`] holds the services of one keyspace.
 //!
 //! `entry` screens the request and selects its keyspace, `routes` finds where that is served, `rpc`
-//! admits the request and calls the service, and `response` follows the response to its end. Requests
-//! that are not gRPC go to `http_endpoints`, and those on a peer port to `peer_port`.
+//! admits the request and calls the service, and `response` follows the response to its end. `outages`
+//! takes over while this member cannot serve. Requests that are not gRPC go to `http_endpoints`, and those on a peer port to `peer_port`.
 //!
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
 //! the path identifies the service, so a put pays for nothing else.
@@ -11,8 +11,11 @@ mod deadline;
 mod entry;
 pub mod http_endpoints;
 mod http_options;
+mod outages;
+mod peeked;
 mod peer_port;
 mod provisional;
+mod remote;
 mod response;
 mod routes;
 mod rpc;
@@ -26,6 +29,7 @@ pub use setup::Setup;
 use crate::api::connection::server::{OpenPort, Server, ServerOptions, yield_to_other_connections};
 use crate::api::dispatch::http_options::HttpOptions;
 use crate::api::health_checks::Checks;
+use crate::api::routing::detour::Destination;
 use crate::api::rpc_table::Counters;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::auth::AuthService;
@@ -56,6 +60,7 @@ struct Services {
     message_bytes_max: usize,
     /// The keyspace's name, or `None` for the default keyspace.
     keyspace: Option<String>,
+    destination: Arc<Destination>,
     routes: Mutex<RouteCache>,
     kv: KvService<KeyspaceAccess>,
     watch: WatchService,
@@ -111,6 +116,13 @@ impl Front {
         let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
         let access = KeyspaceAccess::new(&node);
         let lease = LeaseService { node: access.clone(), options: options.clone(), counters };
+        let destination = Arc::new(Destination {
+            node: node.clone(),
+            group: node.group(),
+            keyspace: keyspace.clone(),
+            relay: relay.clone(),
+        });
+
         Front(Arc::new(Services {
             kv: KvService { node: access.clone() },
             watch,
@@ -125,6 +137,7 @@ impl Front {
             upgrade: UpgradeService { node: access },
             message_bytes_max: bytes,
             keyspace,
+            destination,
             routes: Mutex::default(),
             node,
             setup,

@@ -4,15 +4,17 @@
 //! Each check queries the node. This module only formats the result.
 
 use crate::api::errors::row;
+use crate::member::NodeHandle;
 use crate::member::following::SourceState;
-use crate::member::{NodeHandle, Outage};
 use crate::migration::forward;
 use quorate_engine::io::until;
-use quorate_engine::runtime::DiskFile;
+use quorate_engine::types::health::Resource;
+use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_kv::types::command::{AlarmKind, RangeRequest};
 use quorate_kv::types::{ApiError, KeyRange};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use tonic::Status;
 
 /// An HTTP status code and the response body.
 pub type CheckResponse = (u16, String);
@@ -72,10 +74,27 @@ impl<'a> Query<'a> {
     }
 }
 
+/// The key that `endpoint health` reads.
+pub(crate) const HEALTH_KEY: &[u8] = b"health";
+
+/// Returns whether this is the request of `endpoint health`, which asks about the member that gets it.
+pub(crate) fn is_health_probe(request: &pb::RangeRequest) -> bool {
+    request.key == HEALTH_KEY && request.range_end.is_empty() && !request.serializable
+}
+
+/// Fails that request if the cluster cannot rely on this member. Clients that merely want the key then
+/// try their other endpoints.
+pub(crate) fn check_probe(node: &NodeHandle, request: &pb::RangeRequest) -> Result<(), Status> {
+    if !is_health_probe(request) {
+        return Ok(());
+    }
+    node.check_fitness().map_err(|why| Status::unavailable(format!("quorate: {why}")))
+}
+
 /// Runs a count-only read of one key, to test that reads work.
 async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
     let request = RangeRequest {
-        range: KeyRange::single(&b"health"[..]),
+        range: KeyRange::single(HEALTH_KEY),
         serializable,
         count_only: true,
         ..RangeRequest::default()
@@ -92,23 +111,12 @@ async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
     until(&**node.clock(), deadline, read).await.unwrap_or(Err(ApiError::Timeout))
 }
 
-/// Fails if the member's writes do not work, although its reads may.
-fn check_writes(node: &NodeHandle) -> Result<(), String> {
-    if node.outage() == Some(Outage::Disk) {
-        return Err("this member's disk does not keep up".to_string());
-    }
-    if node.are_writes_stuck() {
-        return Err("writes do not advance".to_string());
-    }
-    Ok(())
-}
-
 /// Returns the text of a failed read, and names a stalled disk, which is its likely cause.
 fn explain(node: &NodeHandle, error: &ApiError) -> String {
     let text = row(error).1;
-    let is_stalled = |file: &DiskFile| node.disk_stalled_for(*file).is_some();
+    let is_stalled = |file: &Resource| node.disk_stalled_for(*file).is_some();
 
-    match DiskFile::ALL.into_iter().rfind(is_stalled) {
+    match [Resource::Wal, Resource::Store].into_iter().find(is_stalled) {
         Some(file) if *error == ApiError::Timeout => {
             format!("{text}, and the disk of this member's {} has stalled", file.label())
         }
@@ -136,7 +144,7 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Che
         format!("ALARM {alarm}")
     } else if !serializable && !node.finds_leader().await {
         "RAFT NO LEADER".to_string()
-    } else if !serializable && let Err(why) = check_writes(node) {
+    } else if !serializable && let Err(why) = node.check_fitness() {
         why
     } else if let Err(error) = probe(node, serializable).await {
         format!("RANGE ERROR:{}", explain(node, &error).replace('"', "'"))
@@ -245,12 +253,11 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
             false => Ok(()),
         },
         "linearizable_read" => {
-            check_writes(node)?;
-
             // A load balancer gives up on its probe long before the read would time out.
             if !node.finds_leader().await {
                 return read(Err(ApiError::NoLeader));
             }
+            node.check_fitness()?;
             read(probe(node, false).await)
         }
         "serializable_read" => read(probe(node, true).await),

@@ -39,6 +39,12 @@ pub struct RelayChannel(Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Syn
 type ResponseFuture = BoxFuture<Response<Body>, Status>;
 
 impl RelayChannel {
+    pub(crate) fn from_fn(
+        call: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
+    ) -> RelayChannel {
+        RelayChannel(Arc::new(call))
+    }
+
     pub fn by<S, B>(service: S) -> RelayChannel
     where
         S: Service<Request<Body>, Response = Response<B>, Future: Send>
@@ -244,6 +250,11 @@ async fn open_tunnel(
 /// Returns the error for a request that has had no effect, because it was not forwarded.
 pub(crate) fn unreachable_status() -> Status {
     ApiError::KeyspaceElsewhere.into()
+}
+
+/// Returns whether a channel has failed before the other member could receive the request.
+pub(crate) fn is_withheld(status: &Status) -> bool {
+    status.message() == unreachable_status().message()
 }
 
 /// Returns the error for a forwarded request whose outcome is unknown.

@@ -95,6 +95,24 @@ impl Rpc {
         let services = ["/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Watch/", "/v3"];
         services.iter().any(|service| self.path.starts_with(service))
     }
+    /// Returns whether another member can answer the RPC in place of the one that gets it.
+    pub(crate) fn is_for_any_member(&self) -> bool {
+        let method = self.method();
+        match self.service() {
+            "etcdserverpb.Auth" | "etcdserverpb.Cluster" | "quorate.Members" => true,
+            "etcdserverpb.Maintenance" => matches!(method, "Alarm" | "Downgrade"),
+            "quorate.Keyspaces" => {
+                matches!(method, "Create" | "List" | "Change" | "Delete" | "Sites")
+            }
+            _ => self.uses_keys(),
+        }
+    }
+    /// Returns whether the RPC does no harm if it runs twice, given the right request.
+    pub(crate) fn may_be_repeatable(&self) -> bool {
+        let reads = ["/Range", "/RangeStream", "/LeaseTimeToLive", "/Leader", "/MemberList"];
+        let others = ["/Authenticate", "/Lock", "/Campaign"];
+        reads.iter().chain(&others).any(|method| self.path.ends_with(method))
+    }
     pub fn service(&self) -> &'static str {
         split(self.path).map_or("", |(service, _)| service)
     }

@@ -160,6 +160,7 @@ impl Frontend for KvFrontend {
                 .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
             auth_changes: AuthChanges::new(view.auth()),
+            relayed: Default::default(),
             is_catching_up: AtomicBool::new(false),
         }
     }

@@ -12,28 +12,24 @@ use super::logins::Login;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
-use crate::telemetry::metrics::{Page, write_disk_stalls, write_verdicts};
+use crate::telemetry::metrics::{Page, write_disk_stalls, write_outage, write_verdicts};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{BoxFuture, Mono, TaskKind};
-use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
 use quorate_engine::transport::{Peers, Tunnel};
+use quorate_engine::types::health::Resource;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::watch::HubCounts;
 use quorate_kv::mvcc::{KeyspaceView, ReadError};
-use quorate_kv::types::{ApiError, ClusterId, GroupId, Member, NodeId};
+use quorate_kv::types::{ApiError, ClusterId, GroupId, Member, NodeId, Phase};
 use quorate_kv::{Action, Answer};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-
-/// Number of consecutive checks without a leader after which streams that require a leader are
-/// closed.
-const LEADERLESS_CHECKS: u32 = 3;
 
 /// Configured limits on client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,19 +178,31 @@ impl NodeHandle {
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
         let stays = |id| self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(id));
         let is_up = |id| self.reaches(id) && stays(id);
-        let verdicts = self.shared.verdicts();
-        let works = |id| is_up(id) && verdicts.works(id);
-        let is_fit = |id| works(id) && !verdicts.impaired_peers.contains(&id);
+        let verdicts = self.shared.adverse_verdicts();
+        let works = |id| is_up(id) && verdicts.as_ref().is_none_or(|it| it.works(id));
+        let serves = |id| is_up(id) && verdicts.as_ref().is_none_or(|it| it.serves(id, group));
+        let is_fit =
+            |id| serves(id) && verdicts.as_ref().is_none_or(|it| !it.impaired_peers.contains(&id));
 
         // Each choice falls back on any host, so the next, wider one is tried if that has happened.
         let state = self.cluster_state();
         let choose = |accepts: &dyn Fn(NodeId) -> bool| {
             state.catalogue.home_for(group, self.shared.node, accepts)
         };
-        match choose(&is_fit)? {
-            host if is_fit(host) => Some(host),
-            _ => choose(&works).filter(|host| works(*host)).or_else(|| choose(&is_up)),
+        let best = choose(&is_fit)?;
+        if is_fit(best) {
+            return Some(best);
         }
+        let among =
+            |accepts: &dyn Fn(NodeId) -> bool| choose(accepts).filter(|host| accepts(*host));
+        among(&serves).or_else(|| among(&works)).or_else(|| choose(&is_up))
+    }
+
+    /// Returns whether the group exists, and is neither suspended nor being loaded or deleted.
+    pub(crate) fn is_serving_phase(&self, group: GroupId) -> bool {
+        let cluster = self.cluster_state();
+        let listed = cluster.catalogue.groups.get(&group);
+        group == GroupId::ROOT || listed.is_some_and(|it| it.keyspace.phase == Phase::Serving)
     }
 
     /// Returns whether `member` is reached, answers, and has no hung disk.
@@ -320,15 +328,16 @@ impl NodeHandle {
         self.shared.frontend.metrics.disk_report()
     }
 
-    /// Returns for how long the disk of `file` has been stalled, if it is.
-    pub(crate) fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
-        self.shared.disk_stalled_for(file)
+    /// Returns for how long an operation on `disk` has been running, if it has stalled.
+    pub(crate) fn disk_stalled_for(&self, disk: Resource) -> Option<Duration> {
+        let since_ms = *self.shared.adverse_verdicts()?.stalled_since_ms.get(&disk)?;
+        Some(self.now().since(Mono(since_ms * 1_000_000)))
     }
 
     /// Returns whether the WAL has been waiting for a disk for over a second.
     #[doc(hidden)]
     pub fn is_wal_stalled(&self) -> bool {
-        self.shared.is_wal_stalled()
+        self.disk_stalled_for(Resource::Wal).is_some()
     }
 
     /// Adds the member's metrics to `page`.
@@ -345,6 +354,7 @@ impl NodeHandle {
 
         write_disk_stalls(page, |file| self.disk_stalled_for(file));
         write_verdicts(page, &self.shared.verdicts());
+        write_outage(page, self.own_outage().map(|outage| outage.label()));
 
         let mut recent = lock(&self.shared.frontend.metrics.recent);
         recent.write_to(page, self.now());
@@ -469,6 +479,11 @@ impl NodeHandle {
         self.known_token(&token).ok_or(ApiError::InvalidAuthToken)
     }
 
+    /// Like `token_login`, but returns `None` instead of catching up.
+    pub(crate) fn known_token_login(&self, token: &str) -> Option<Login> {
+        self.known_token(&super::tokens::without_mark(token))
+    }
+
     /// Returns whether `token_login` would have to catch up first.
     pub(crate) fn is_token_ahead(&self, token: &str) -> bool {
         let index = super::tokens::log_index(&super::tokens::without_mark(token));
@@ -574,18 +589,6 @@ impl NodeHandle {
             return Err(ApiError::Stopped);
         }
         Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone()))
-    }
-
-    /// Resolves once the group has had no leader in three consecutive checks, one election timeout
-    /// apart. This is when etcd closes the streams of clients that require a leader.
-    pub async fn leader_lost(&self) {
-        let clock = &self.shared.io.clock;
-        let pause = self.election_timeout();
-        let mut leaderless = 0;
-        while leaderless < LEADERLESS_CHECKS {
-            clock.sleep_until(clock.now() + pause).await;
-            leaderless = if self.has_leader() { 0 } else { leaderless + 1 };
-        }
     }
 
     /// Returns the watch statistics of this keyspace on this member.

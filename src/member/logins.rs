@@ -35,7 +35,31 @@ pub(crate) enum Proof {
     Users(Arc<AuthState>),
 }
 
+/// A member's word that a request has come with a valid token of this user and password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Voucher {
+    pub user: String,
+    pub password: PasswordId,
+}
+
+impl Voucher {
+    /// Returns the login, unless the user has another password in `auth`.
+    pub fn redeem(&self, auth: &AuthState) -> Option<Login> {
+        let caller = Caller { user: self.user.clone(), auth_revision: auth.revision() };
+        let login = Login { caller, proof: Proof::Password(self.password) };
+        login.check(auth).is_ok().then_some(login)
+    }
+}
+
 impl Login {
+    /// Returns what lets another member accept this login, if that depends on a token.
+    pub(crate) fn voucher(&self) -> Option<Voucher> {
+        let (Proof::Password(password) | Proof::Revision(_, password)) = self.proof else {
+            return None;
+        };
+        Some(Voucher { user: self.caller.user.clone(), password })
+    }
+
     /// Fails if the login has ended in `auth`. Permissions are checked separately.
     pub(crate) fn check(&self, auth: &AuthState) -> Result<(), ApiError> {
         let has = |password: &PasswordId| auth.password_id(&self.caller.user) == *password;

@@ -24,6 +24,7 @@ mod metrics;
 mod observer;
 mod proposals;
 mod resize;
+mod service;
 mod snapshot_contents;
 pub(crate) mod sources;
 pub mod start;
@@ -36,12 +37,13 @@ pub mod watches;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use failover::Outage;
+pub(crate) use failover::LEADERLESS_ELECTIONS;
 pub use frontend::Observer;
 #[cfg(feature = "inside")]
 pub use growth::admits_rewrites;
 pub use quorate_backup::restore;
 pub use restore::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
+pub(crate) use service::Outage;
 pub use start::Running;
 pub use watches::{WatchRegistry, WatchStream};
 
@@ -127,6 +129,7 @@ pub struct KeyspaceSlot {
     /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
     auth_changes: logins::AuthChanges,
+    relayed: service::Relayed,
     /// Whether a catch-up job for this keyspace's lagging watchers is queued on the long-read
     /// worker.
     pub is_catching_up: AtomicBool,

@@ -32,7 +32,6 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
             lock(&metrics.recent).synced(shared.io.clock.now(), took);
             logger.synced(took);
         }
-        Observation::DiskStalled(file) => logger.disk_stalled(file),
         Observation::Applied(batch, took) => {
             metrics.count_batch(batch, took);
 

@@ -3,13 +3,12 @@
 
 use super::NodeHandle;
 use super::following::Migrations;
-use super::logins::{Login, Proof};
+use super::logins::{Login, Voucher};
 use quorate_engine::core::action::Token;
 use quorate_engine::io::{Clock, Mono, TaskKind, biased_select};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::limits::request_timeout_ms;
 use quorate_kv::mvcc::KeyspaceView;
-use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::AlarmRequest;
 use quorate_kv::types::migration::{MigrationCommand, Step};
 use quorate_kv::types::{ApiError, Command, GroupId};
@@ -182,12 +181,9 @@ impl NodeHandle {
     pub(crate) fn known_token(&self, token: &str) -> Option<Login> {
         let (user, password) =
             lock(&self.slot.frontend.tokens).login(token, self.now().0 / 1_000_000)?;
-        let auth = self.auth();
-        let caller = Caller { user, auth_revision: auth.revision() };
-        let login = Login { caller, proof: Proof::Password(password) };
 
         // A new password is visible for a moment before the old one's tokens are removed.
-        login.check(&auth).is_ok().then_some(login)
+        Voucher { user, password }.redeem(&self.auth())
     }
 
     /// Records a request of a client other than a keyspace that follows this one.

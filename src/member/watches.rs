@@ -13,7 +13,7 @@ use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue::{WakeBatch, WakeQueue, Wakeup};
 use quorate_kv::Events;
 use quorate_kv::mvcc::watch::{
-    CreateRequest, Hub, HubCounts, LargeRevision, Pass, StreamId, WatchOut,
+    CreateRequest, Hub, HubCounts, LargeRevision, Pass, StreamId, StreamState, WatchOut,
 };
 use quorate_kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use quorate_kv::types::KeyRange;
@@ -318,6 +318,21 @@ impl WatchStream {
     /// arrives through `next`.
     pub fn create(&self, request: CreateRequest) {
         self.with_hub(|hub| hub.create(self.id, request));
+    }
+    /// Like `create`, for a watcher that another member has served so far.
+    pub(crate) fn resume(&self, request: CreateRequest) {
+        self.with_hub(|registry| {
+            registry.hub.resume(self.id, request);
+            registry.wake();
+        });
+    }
+    /// Returns the latest revision, if every event up to it has been taken.
+    pub(crate) fn position(&self) -> Option<i64> {
+        self.with_hub(|registry| registry.hub.position(self.id))
+    }
+    /// Returns how far each watcher has got, if every message has been taken.
+    pub(crate) fn state(&self) -> Option<StreamState> {
+        self.with_hub(|registry| registry.hub.state(self.id))
     }
     /// Exempts this stream from the keyspace's watcher limit. Meant for administrative streams that
     /// have a single watcher, such as a backup's change feed.

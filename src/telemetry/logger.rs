@@ -12,8 +12,8 @@ use quorate_engine::core::action::HashMismatch;
 use quorate_engine::core::events::Event;
 use quorate_engine::io::{Clock, LogPermit, LogThrottle};
 use quorate_engine::multiraft::output::ApplyJob;
-use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::shared::lock;
+use quorate_engine::types::health::Resource;
 use quorate_engine::workers::apply::Compacted;
 use quorate_kv::codec::command::decode_proposal;
 use quorate_kv::compactor::Progress;
@@ -134,6 +134,7 @@ impl EventLogger {
             Event::Impaired(None) => {
                 tracing::info!("local-member-id" = %self.node, "this member is no longer impaired")
             }
+            Event::DiskStalled(disk) => self.disk_stalled(*disk),
             Event::Blocked(Some(disk)) => tracing::warn!(
                 "local-member-id" = %self.node,
                 file = disk.label(),
@@ -383,11 +384,8 @@ impl EventLogger {
     }
 
     /// Logs a disk operation while it runs, because it may never end.
-    pub(crate) fn disk_stalled(&self, file: DiskFile) {
-        let throttle = match file {
-            DiskFile::Store => &self.store_stalls,
-            DiskFile::Wal => &self.wal_stalls,
-        };
+    fn disk_stalled(&self, file: Resource) {
+        let throttle = if file == Resource::Wal { &self.wal_stalls } else { &self.store_stalls };
         if let Some(LogPermit { left_out }) = throttle.record(self.clock.now()) {
             tracing::warn!(
                 "local-member-id" = %self.node,

@@ -52,6 +52,7 @@ mod membership;
 mod memory;
 mod migration;
 mod operations;
+mod outages;
 mod pages;
 mod peers;
 mod placement;

@@ -4,20 +4,18 @@ use super::channel::ClientChannel;
 use quorate::api::proto::etcdserverpb::RangeRequest;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use std::time::Duration;
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Request};
+use tonic::Code;
 
 /// How long the answer may take with the default `--command-timeout`. If no member answers in time, the
 /// command uses one of them nevertheless.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Returns whether the member answers within `wait`, and does not send its clients elsewhere.
+/// Returns whether the member answers within `wait`, and can serve by itself.
 ///
-/// A member that is out of service refuses the calls of etcd's Go client before it looks at them. Any
-/// other member rejects this one for its missing key, which needs neither a login nor a quorum.
+/// Otherwise it refuses the read of `endpoint health` with UNAVAILABLE. Any other error, such as one for a
+/// missing login, comes from a member that works.
 pub(super) async fn is_in_service(channel: ClientChannel, wait: Duration) -> bool {
-    let mut request = Request::new(RangeRequest::default());
-    request.metadata_mut().insert("client-api-version", MetadataValue::from_static("3.7"));
+    let request = RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
 
     match tokio::time::timeout(wait, KvClient::new(channel).range(request)).await {
         Ok(Ok(_)) => true,

@@ -4,7 +4,7 @@
 use super::tokens::{AuthOptions, Claims, TokenKind};
 use crate::api::rpc_table::Access;
 use crate::member::NodeHandle;
-use crate::member::logins::{Login, Proof};
+use crate::member::logins::{Login, Proof, Voucher};
 use crate::migration::tokens;
 use quorate_kv::auth::AuthState;
 use quorate_kv::types::ApiError;
@@ -24,6 +24,8 @@ pub struct CertificateName(pub String);
 pub struct Credentials {
     token: Option<String>,
     certificate: Option<String>,
+    /// From the member that has forwarded the request.
+    voucher: Option<Voucher>,
 }
 
 impl Credentials {
@@ -35,11 +37,17 @@ impl Credentials {
                 token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
             }),
             certificate: extensions.get::<CertificateName>().map(|name| name.0.clone()),
+            voucher: extensions.get().cloned(),
         }
     }
 
+    /// Returns the login for a simple token, if this member knows it without catching up.
+    pub(crate) fn known_login(&self, node: &NodeHandle) -> Option<Login> {
+        node.known_token_login(self.token.as_ref().filter(|_| !node.has_migration())?)
+    }
+
     /// Returns whether the member must catch up before it can tell who the caller is.
-    pub(super) fn are_ahead_of(&self, node: &NodeHandle) -> bool {
+    pub(crate) fn are_ahead_of(&self, node: &NodeHandle) -> bool {
         let is_ahead = self.token.as_ref().is_some_and(|token| node.is_token_ahead(token));
         is_ahead && node.auth_enabled() && !node.has_migration()
     }
@@ -53,6 +61,9 @@ impl Credentials {
     ) -> Result<Option<Login>, ApiError> {
         if !node.auth_enabled() {
             return Ok(None);
+        }
+        if let Some(login) = self.voucher.as_ref().and_then(|it| it.redeem(&node.auth())) {
+            return Ok(Some(login));
         }
         let Some(token) = &self.token else {
             return Ok(self.certificate.clone().map(|user| {

@@ -5,7 +5,7 @@
 //! per-connection allowance. Other connections are served as usual. A client can open many
 //! connections, so the allowance shrinks when the thread has twice its limit.
 
-use super::attempts::Attempts;
+use super::redirect::Refusals;
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
@@ -53,14 +53,21 @@ pub struct ConnectionLoad {
     /// Indexed by `Buffer`.
     bytes: [AtomicU64; 4],
     hashing: Semaphore,
-    attempts: Attempts,
+    /// `None` for a request that another member has forwarded. Only that one can send its client away.
+    refusals: Option<Refusals>,
 }
 
 impl Default for ConnectionLoad {
     fn default() -> ConnectionLoad {
         let hashing = Semaphore::new(HASHING_MAX);
-        let attempts = Attempts::default();
-        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing, attempts }
+        let refusals = Some(Refusals::default());
+        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing, refusals }
+    }
+}
+
+impl ConnectionLoad {
+    pub(crate) fn of_forwarded_request() -> ConnectionLoad {
+        ConnectionLoad { refusals: None, ..ConnectionLoad::default() }
     }
 }
 
@@ -137,9 +144,9 @@ impl InFlight {
         &self.0.0
     }
 
-    /// Returns the calls that the request's connection has recently had refused.
-    pub(super) fn attempts(&self) -> &Attempts {
-        &self.charge().load.attempts
+    /// Returns the recent refusals on the request's connection, if that is the client's own.
+    pub(crate) fn refusals(&self) -> Option<&Refusals> {
+        self.charge().load.refusals.as_ref()
     }
 
     /// Counts the request's headers too.

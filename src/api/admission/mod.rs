@@ -1,7 +1,6 @@
 //! The checks that a request must pass before it is served: authentication, deadlines and limits on
 //! requests in flight.
 
-mod attempts;
 pub mod authentication;
 pub(crate) mod in_flight_limits;
 pub(crate) mod metrics_access;

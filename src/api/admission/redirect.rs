@@ -1,256 +1,179 @@
-//! Sends a client to its other endpoints while this member has an `Outage`.
+//! Sends etcd's Go client to its other endpoints, if this member can neither serve nor forward a call.
 //!
-//! etcd's Go client spreads its calls over all endpoints, and repeats one that is refused in the right
-//! words. Other clients stay with the endpoint that they have, so a refusal would only fail their calls.
+//! That client spreads its calls over all endpoints, and repeats one up to 100 times if it is refused in
+//! the right words. Other clients stay with the endpoint that they have, so a refusal would only fail
+//! their calls.
 //!
-//! The member cannot know whether the others do better, or whether the client has them. A call that keeps
-//! coming back shows that it has nowhere else to go. It then waits between its attempts, so that they last
-//! for a request timeout, and ends as it would have without the refusals.
+//! A member that is cut off cannot know whether the others do better, or whether the client has them. So
+//! it spends only a few of a call's attempts. Once a call keeps coming back, the calls of that connection
+//! wait here, as they would with etcd.
 
-use super::attempts::History;
-use super::authentication::Credentials;
-use super::in_flight_limits::InFlight;
-use super::require_leader::{is_go_client, needs_leader};
-use crate::api::errors;
+use super::require_leader::is_go_client;
 use crate::api::rpc_table::{Kind, Rpc};
-use crate::member::{NodeHandle, Outage};
-use bytes::Bytes;
-use http_body::{Body as _, Frame};
-use prost::Message as _;
-use quorate_engine::io::{BoxFuture, Mono, until};
+use quorate_engine::io::Mono;
+use quorate_engine::runtime::lock;
 use quorate_etcd_api::grpc::headers;
-use quorate_etcd_api::proto::etcdserverpb as pb;
-use quorate_etcd_api::proto::etcdserverpb::request_op::Request as Operation;
-use quorate_kv::types::{ApiError, NodeId};
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use quorate_kv::types::ApiError;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
-use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Request};
+use tonic::codegen::http::{HeaderMap, Response};
+use tonic::{Code, Status};
 
 /// The only kind of error after which the client repeats a write. It promises that nothing was proposed.
 const NOT_PROCESSED: &str = "there is no connection available";
-/// This many attempts are refused at once. With three endpoints, one call in 6,561 needs more.
-const QUICK_REFUSALS: u32 = 8;
-/// A later attempt waits for at most this fraction of the request timeout, because it may be a new call
-/// that only looks alike. The client gives up after 100 attempts, which must outlast that timeout.
-const WAITS_PER_TIMEOUT: u32 = 64;
-/// A client with other endpoints would hardly ever have come back this often.
-const TELLING_REFUSALS: u32 = 16;
+
+/// A call keeps coming back if it has been refused this often, and for this long. The client pauses for
+/// 25 ms between its rounds over the endpoints, so that leaves it most of its attempts.
+const REFUSALS_MAX: u32 = 8;
+const REFUSING_MAX: Duration = Duration::from_millis(250);
+/// A call that stays away for this long is forgotten. If it is only slow to return, its attempts last
+/// longer than a request timeout anyway.
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+/// The calls of a connection that are followed at a time. Any one of them speaks for all.
+const CALLS_MAX: usize = 64;
 /// Deadlines are compared only this exactly, because each attempt takes its own time to arrive.
 const DEADLINE_PRECISION_NS: u64 = 100_000_000;
+/// How long a connection's calls are first left alone. That doubles while they keep coming back, so that
+/// the attempts of a read outlast any outage.
+const RESPITE_MIN: Duration = Duration::from_secs(15);
+/// A member that is merely slow serves this many calls of a connection before it refuses any. A command
+/// that makes only a few would lose more than it gains.
+const TOLERATED_CALLS: u32 = 16;
 
-/// Returns whether the call may need a quorum, and its client would repeat it at another endpoint.
-pub(crate) fn can_redirect(rpc: &Rpc, headers: &HeaderMap) -> bool {
-    // The other maintenance calls are about the member that gets them.
-    let is_for_any_member = rpc.uses_keys()
-        || matches!(rpc.service(), "etcdserverpb.Auth" | "etcdserverpb.Cluster")
-        || matches!(rpc.method(), "Alarm" | "Downgrade");
-    is_for_any_member && is_go_client(headers)
+/// Returns whether the client would repeat the call at another endpoint. It repeats neither `RangeStream`
+/// nor `Observe`.
+pub(crate) fn is_repeated_elsewhere(rpc: &Rpc, headers: &HeaderMap) -> bool {
+    let is_etcds = rpc.path.starts_with("/etcdserverpb.") || rpc.path.starts_with("/v3");
+    is_etcds && rpc.kind != Kind::ServerStream && is_go_client(headers)
 }
 
-/// Where this member would take a call.
-#[derive(Clone)]
-pub(crate) struct Route {
-    pub node: NodeHandle,
-    /// The member to which it is forwarded, if any.
-    pub host: Option<NodeId>,
-}
-
-impl Route {
-    pub fn outage(&self) -> Option<Outage> {
-        match self.host {
-            Some(host) => self.node.outage_towards(host),
-            None => self.node.outage(),
-        }
-    }
-
-    /// Waits until there is no outage, or until `deadline`. Returns the outage that remains.
-    async fn outage_at(&self, deadline: Mono) -> Option<Outage> {
-        let (node, began) = (&self.node, self.node.now());
-        while self.outage().is_some() && node.now() < deadline && !node.is_draining() {
-            let pause = Duration::from_millis(1) + node.now().since(began) / 8;
-            node.sleep_until(deadline.min(node.now() + pause)).await;
-        }
-        self.outage()
-    }
-
-    /// Like `outage`, but first waits for the end of an ordinary election or start.
-    async fn lasting_outage(&self) -> Option<Outage> {
-        let node = &self.node;
-        match self.outage()? {
-            Outage::NoLeader => _ = node.finds_leader().await,
-            Outage::CatchingUp => {
-                let deadline = node.now() + node.election_timeout() / 10;
-                until(&**node.clock(), deadline, node.wait_current()).await;
-            }
-            Outage::CutOff | Outage::Disk => {}
-        }
-        self.outage()
-    }
-
-    /// Returns a future that resolves with a refusal once a stream that opens now should move.
-    ///
-    /// A stream is admitted during an outage only if it has nowhere else to go. It then has an election
-    /// timeout, in which a watch can read the history.
-    pub fn stream_must_move(self, rpc: &'static Rpc) -> BoxFuture<Status> {
-        Box::pin(async move {
-            let node = &self.node;
-            node.sleep_until(node.now() + node.election_timeout()).await;
-            loop {
-                if let Some(outage) = self.lasting_outage().await {
-                    return refusal(rpc, outage);
-                }
-                node.sleep_until(node.now() + node.election_timeout() / 2).await;
-            }
-        })
-    }
-
-    /// Refuses a call for which `can_redirect` holds, or returns it if it is to be served here after all.
-    pub async fn admit(
-        &self,
-        rpc: &Rpc,
-        request: Request<Body>,
-        in_flight: &InFlight,
-    ) -> Result<Request<Body>, Status> {
-        let node = &self.node;
-        let deadline = headers::timeout(request.headers()).map(|timeout| node.now() + timeout);
-        let (request, beginning) = match rpc.kind {
-            Kind::BidiStream => (request, Bytes::new()),
-            _ => peek(request).await?,
-        };
-        let credentials = Credentials::of(request.headers(), request.extensions());
-        let is_local = is_serializable(rpc, &beginning) && !credentials.are_ahead_of(node);
-        if is_local || self.lasting_outage().await.is_none() {
-            return Ok(request);
-        }
-
-        let attempt = in_flight.attempts().begin(key(rpc, &beginning, deadline), node.now());
-        let requires_leader = needs_leader(request.headers());
-        let outage = match self.next_step(rpc, requires_leader, attempt.history) {
-            Step::Admit => None,
-            Step::RefuseAt(at) => self.outage_at(at).await,
-            Step::TimeOut => {
-                let why = node.catching_up().filter(|_| self.host.is_none());
-                return Err(why.map_or(ApiError::Timeout.into(), |why| errors::catching_up(&why)));
-            }
-        };
-
-        let Some(outage) = outage else { return Ok(request) };
-        attempt.refuse(node.now());
-        Err(refusal(rpc, outage))
-    }
-
-    fn next_step(&self, rpc: &Rpc, requires_leader: bool, history: History) -> Step {
-        let (node, now) = (&self.node, self.node.now());
-        let age = now.since(history.began);
-        let has_no_other_endpoint = history.refusals >= TELLING_REFUSALS;
-
-        // A stream that requires a leader ends for good without one, so it first outwaits an election.
-        if rpc.kind == Kind::BidiStream {
-            let has_waited = !requires_leader || age >= 2 * node.election_timeout();
-            return if has_no_other_endpoint && has_waited {
-                Step::Admit
-            } else {
-                Step::RefuseAt(now)
-            };
-        }
-        if requires_leader && self.outage() == Some(Outage::NoLeader) {
-            return if has_no_other_endpoint { Step::Admit } else { Step::RefuseAt(now) };
-        }
-
-        if history.refusals < QUICK_REFUSALS {
-            Step::RefuseAt(now)
-        } else if age < node.request_timeout() {
-            Step::RefuseAt(now + age.min(node.request_timeout() / WAITS_PER_TIMEOUT))
-        } else {
-            Step::TimeOut
-        }
-    }
-}
-
-enum Step {
-    Admit,
-    /// Refuse the attempt, unless the outage ends before this time.
-    RefuseAt(Mono),
-    TimeOut,
-}
-
-/// Returns an error after which the client repeats the call, and which says why if it can.
-fn refusal(rpc: &Rpc, outage: Outage) -> Status {
-    let is_repeatable =
+/// Returns an error after which the client repeats the call, and which gives the `reason` if it can.
+pub(crate) fn refusal(rpc: &Rpc, reason: &str) -> Status {
+    let is_read =
         rpc.service() == "etcdserverpb.Lease" || rpc.kind != Kind::Unary || rpc.method() == "Range";
-    if !is_repeatable {
+    if !is_read {
         return Status::unavailable(NOT_PROCESSED);
     }
-
-    let reason = match outage {
-        // The client would give a stream up.
-        Outage::NoLeader if rpc.kind != Kind::BidiStream => return ApiError::NoLeader.into(),
-        Outage::NoLeader => "it has no leader",
-        Outage::CutOff => "it is cut off from other members",
-        Outage::CatchingUp => "it is catching up",
-        Outage::Disk => "its disk does not keep up",
-    };
     Status::unavailable(format!("quorate: this member is out of service, because {reason}"))
 }
 
-fn key(rpc: &Rpc, beginning: &[u8], deadline: Option<Mono>) -> u64 {
+/// Rewords the error of a login that has only met an outage. The client logs in before it reopens a watch,
+/// and closes that for good after any error that it knows as etcd's. Only `no leader` is meant to do so.
+pub(crate) fn reword_failed_login(response: Response<Body>) -> Response<Body> {
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    let is_outage = status.code() == Code::Unavailable
+        && status.message() != Status::from(ApiError::NoLeader).message();
+
+    match status.message().strip_prefix("etcdserver: ").filter(|_| is_outage) {
+        Some(cause) => {
+            Status::unavailable(format!("quorate: the login has failed: {cause}")).into_http()
+        }
+        None => response,
+    }
+}
+
+/// Identifies the attempts of one call: they have the same request and the same deadline.
+pub(crate) fn call_key(rpc: &Rpc, headers: &HeaderMap, beginning: &[u8], now: Mono) -> u64 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(rpc.path.as_bytes());
     hasher.update(beginning);
 
-    let deadline = deadline.map_or(0, |at| at.0 / DEADLINE_PRECISION_NS);
+    let deadline = headers::timeout(headers).map_or(0, |it| (now + it).0 / DEADLINE_PRECISION_NS);
     deadline << 32 | u64::from(hasher.finalize())
 }
 
-/// Returns whether `beginning` is a whole request that a member serves without a quorum.
-fn is_serializable(rpc: &Rpc, beginning: &Bytes) -> bool {
-    let Some((&[0, a, b, c, d], message)) = beginning.split_first_chunk() else { return false };
-    if u32::from_be_bytes([a, b, c, d]) as usize != message.len() {
-        return false;
+/// The recent refusals on one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Refusals(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    calls: BTreeMap<u64, Call>,
+    /// When the latest respite ends, and how long it is.
+    respite: Option<(Mono, Duration)>,
+    tolerated: u32,
+}
+
+#[derive(Debug)]
+struct Call {
+    refusals: u32,
+    first: Mono,
+    latest: Mono,
+}
+
+impl Refusals {
+    /// Returns whether the connection's calls are left alone, because they have nowhere else to go.
+    pub fn has_respite(&self, now: Mono) -> bool {
+        lock(&self.0).respite.is_some_and(|(end, _)| now < end)
     }
 
-    let is_stale_read = |operation: &pb::RequestOp| matches!(&operation.request, Some(Operation::RequestRange(range)) if range.serializable);
-    match rpc.method() {
-        "Range" | "RangeStream" => {
-            pb::RangeRequest::decode(message).is_ok_and(|it| it.serializable)
+    /// Counts a call at a member that is merely slow. Returns whether it is one of the first.
+    pub fn tolerates_slowness(&self) -> bool {
+        let mut state = lock(&self.0);
+        state.tolerated = state.tolerated.saturating_add(1);
+        state.tolerated <= TOLERATED_CALLS
+    }
+
+    /// Returns whether this attempt of the call `key` may be refused, and counts it as refused if so.
+    pub fn spend_attempt(&self, key: u64, now: Mono) -> bool {
+        if self.has_respite(now) {
+            return false;
         }
-        "Txn" => pb::TxnRequest::decode(message)
-            .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).all(is_stale_read)),
-        "LeaseLeases" => true,
-        "MemberList" => pb::MemberListRequest::decode(message).is_ok_and(|it| !it.linearizable),
-        _ => false,
+
+        let mut state = lock(&self.0);
+        state.calls.retain(|_, call| now.since(call.latest) <= PAUSE_MAX);
+        if state.calls.len() >= CALLS_MAX && !state.calls.contains_key(&key) {
+            return true;
+        }
+
+        let call = state.calls.entry(key).or_insert(Call { refusals: 0, first: now, latest: now });
+        if call.refusals < REFUSALS_MAX || now.since(call.first) < REFUSING_MAX {
+            *call = Call { refusals: call.refusals + 1, latest: now, ..*call };
+            return true;
+        }
+
+        let recent = state.respite.filter(|(end, length)| now < *end + *length);
+        let length = recent.map_or(RESPITE_MIN, |(_, length)| 2 * length);
+        state.respite = Some((now + length, length));
+        false
     }
 }
 
-/// Returns the request unchanged, and its first frame. That is all of it, unless it is large.
-async fn peek(request: Request<Body>) -> Result<(Request<Body>, Bytes), Status> {
-    let (head, mut rest) = request.into_parts();
-    let first = poll_fn(|cx| Pin::new(&mut rest).poll_frame(cx)).await.transpose()?;
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    let beginning = first.as_ref().and_then(Frame::data_ref).cloned().unwrap_or_default();
-    Ok((Request::from_parts(head, Body::new(PeekedBody { first, rest })), beginning))
-}
+    fn at(ms: u64) -> Mono {
+        Mono(0) + Duration::from_millis(ms)
+    }
 
-struct PeekedBody {
-    first: Option<Frame<Bytes>>,
-    rest: Body,
-}
+    /// Returns for how many milliseconds the 100 attempts of a read last, if an admitted one waits for 7 s.
+    fn patience_ms(refusals: &Refusals) -> u64 {
+        let attempt = |ms, _| ms + if refusals.spend_attempt(7, at(ms)) { 25 } else { 7_000 };
+        (0..100).fold(0, attempt)
+    }
 
-impl http_body::Body for PeekedBody {
-    type Data = Bytes;
-    type Error = Status;
+    #[test]
+    fn a_client_with_one_endpoint_keeps_most_of_its_attempts() {
+        assert!(patience_ms(&Refusals::default()) > 300_000);
+    }
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        match self.first.take() {
-            Some(frame) => Poll::Ready(Some(Ok(frame))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
-        }
+    #[test]
+    fn equal_calls_at_once_get_a_respite_as_soon_as_a_single_one() {
+        let refusals = Refusals::default();
+        let round = |ms: &u64| (0..8).all(|_| refusals.spend_attempt(7, at(*ms)));
+        assert_eq!((0..).step_by(25).find(|ms| !round(ms)), Some(250));
+        assert!(!refusals.spend_attempt(8, at(300)), "the respite is for all calls");
+    }
+
+    #[test]
+    fn calls_that_do_not_come_back_are_always_refused_in_bounded_memory() {
+        let refusals = Refusals::default();
+        assert!((0..10_000).all(|call| refusals.spend_attempt(call, at(call / 10))));
+        assert!(lock(&refusals.0).calls.len() <= CALLS_MAX);
+
+        assert!((2..100).all(|second| refusals.spend_attempt(7, at(second * 1_000))));
     }
 }

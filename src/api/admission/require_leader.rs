@@ -1,8 +1,8 @@
 //! The `hasleader` header, with which a client asks to fail instead of waiting for a leader.
 
-use crate::member::{NodeHandle, Outage};
+use crate::api::rpc_table::{Kind, Rpc};
+use crate::member::{LEADERLESS_ELECTIONS, NodeHandle, Outage};
 use quorate_engine::io::biased_select;
-use quorate_engine::runtime::DiskFile;
 use quorate_etcd_api::grpc::headers;
 use std::future::Future;
 use std::pin::Pin;
@@ -20,9 +20,29 @@ pub(crate) fn needs_leader(headers: &http::HeaderMap) -> bool {
 }
 
 /// Returns whether the request comes from etcd's Go client, which alone states its release.
-pub(super) fn is_go_client(headers: &http::HeaderMap) -> bool {
+pub(crate) fn is_go_client(headers: &http::HeaderMap) -> bool {
     let version = headers::first(headers, "client-api-version");
     version.is_some_and(|it| it.as_bytes().first().is_some_and(u8::is_ascii_digit))
+}
+
+/// Returns whether the keyspace has been without a leader for as long as a stream waits for one.
+pub(crate) fn has_given_up_on_leader(node: &NodeHandle) -> bool {
+    let limit = (LEADERLESS_ELECTIONS - 1) * node.election_timeout();
+    !node.has_leader() && node.leaderless_for() >= limit
+}
+
+/// Returns whether a request that requires a leader must be refused, because there is none.
+pub(crate) async fn lacks_leader(node: &NodeHandle, rpc: &Rpc, headers: &http::HeaderMap) -> bool {
+    if !needs_leader(headers) {
+        return false;
+    }
+
+    // This member may have ended the client's stream, which would have outlasted a short outage.
+    let reopens_stream = rpc.kind == Kind::BidiStream || rpc.method() == "Authenticate";
+    if reopens_stream && is_go_client(headers) {
+        return has_given_up_on_leader(node);
+    }
+    !node.finds_leader().await
 }
 
 /// Returns whether the request requires a leader, and the keyspace has had none since this member
@@ -66,32 +86,26 @@ pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     Box::pin(async move { node.leader_lost().await })
 }
 
-/// Like `leader_lost`, but also resolves once a full or hung disk stops this member from replicating,
-/// or the keyspace has stopped following its source. A watch would otherwise stay open without events,
-/// and its client would never try another member.
+/// Like `leader_lost`, but also resolves once a full or hung disk stops this member from replicating and
+/// no other can take the stream over, or the keyspace has stopped following its source. A watch would
+/// otherwise stay open without events, and its client would never try another member.
 pub(crate) fn updates_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     if !needs_leader(headers) {
         return Box::pin(std::future::pending());
     }
     let node = node.clone();
-    let opened = node.now();
     let can_move = is_go_client(headers);
+
     Box::pin(async move {
-        // A hung disk soon blocks the member. A client that returns all the same is served until then.
-        let has_hung = |file| {
-            let stalled_for = node.disk_stalled_for(file).unwrap_or_default();
-            (node.request_timeout()..node.now().since(opened)).contains(&stalled_for)
+        let has_stopped = || node.view().source().is_some_and(|migration| !migration.is_active());
+        let has_bad_disk = || {
+            node.disk_report().is_left_behind || !can_move && node.outage() == Some(Outage::Disk)
         };
-        let has_bad_disk =
-            || node.outage() == Some(Outage::Disk) || DiskFile::ALL.into_iter().any(has_hung);
+        let is_left_behind =
+            || node.has_source() && has_stopped() || has_bad_disk() && node.substitute().is_none();
 
         let left_behind = async {
-            let has_stopped =
-                || node.view().source().is_some_and(|migration| !migration.is_active());
-            while !node.disk_report().is_left_behind {
-                if node.has_source() && has_stopped() || !can_move && has_bad_disk() {
-                    return;
-                }
+            while !is_left_behind() {
                 node.sleep_until(node.now() + STALL_POLL_INTERVAL).await;
             }
         };

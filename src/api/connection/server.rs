@@ -133,7 +133,21 @@ pub struct ConnectionInfo {
     /// Whether the connection is a tunnel from another member. If so, each request describes the
     /// client's original connection in its headers (see `routing::forwarding`).
     pub is_relayed: bool,
+    /// Why the request was forwarded to this member, if it was.
+    pub hop: Option<Hop>,
     pub load: Arc<ConnectionLoad>,
+}
+
+/// Why a member has forwarded a request. The receiver can pass it on only for a later reason, so that no
+/// request goes round in a circle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hop {
+    /// The sender cannot find out where the keyspace is.
+    Lookup,
+    /// The sender has no replica of the keyspace.
+    ToHost,
+    /// The sender cannot serve the keyspace.
+    Detour,
 }
 
 /// Options that apply to all client ports.
@@ -543,6 +557,7 @@ impl<A: RequestHandler> ClientThread<A> {
                 originals,
                 keyspace,
                 is_relayed,
+                hop: None,
                 load,
             };
 

@@ -28,6 +28,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         if member.is_led() || !is_explained {
             service(cluster, member, found);
         }
+        quorum_share(member, found);
     }
     let reports =
         cluster.responding.iter().map(|member| member.report).chain(cluster.failed.clone());
@@ -103,6 +104,25 @@ fn quorum(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         format!("a majority of the voting members are {state}. {next}")
     };
     found.add("no-leader", "no member that responds has a leader", remedy);
+}
+
+fn is_unsynced(member: &Member<'_>) -> bool {
+    let mut all = member.report.series("quorate_member_counts_towards_quorum");
+    all.any(|series| series.id("Remote") == member.id && series.value == 0.0)
+}
+
+/// A learner is expected to lag, and no quorum depends on it.
+fn quorum_share(member: &Member<'_>, found: &mut Diagnosis) {
+    if is_unsynced(member) && !member.is_learner && member.full_disk.is_none() {
+        found.add(
+            "not-in-quorum",
+            format!(
+                "{} does not count towards the quorum, because its WAL does not keep up",
+                member.label
+            ),
+            "check its disk, and stop no other member meanwhile",
+        );
+    }
 }
 
 fn elections(cluster: &Cluster<'_>, found: &mut Diagnosis) {
@@ -233,10 +253,21 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
         Some(why) => {
             ("not-serving", format!("is running, but does not serve requests{place}: {why}"))
         }
+        None if member.full_disk.is_none()
+            && let Some(outage) = member.report.series("quorate_out_of_service").next() =>
+        {
+            let why = match outage.label("cause") {
+                "disk" => "its disk does not keep up",
+                "behind" => "it does not keep up with the other members' writes",
+                _ => "it does not reach the leader",
+            };
+            ("out-of-service", format!("leaves its clients to other members, because {why}"))
+        }
         // A member with a full disk may have stopped replicating, which its own finding says.
         None if member.is_led()
             && !member.serves()
             && !member.is_learner
+            && !is_unsynced(member)
             && member.full_disk.is_none() =>
         {
             let name = cluster.keyspace.unwrap_or(DEFAULT_KEYSPACE);

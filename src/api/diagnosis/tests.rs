@@ -218,6 +218,18 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
         "its store has not returned for 12 s",
     ),
     (
+        "A disk becomes slow",
+        |all| all[0].export("quorate_member_counts_towards_quorum{Remote=\"1\"} 0"),
+        "not-in-quorum",
+        "stop no other member",
+    ),
+    (
+        "A disk becomes slow",
+        |all| all[0].export("quorate_out_of_service{cause=\"behind\"} 1"),
+        "out-of-service",
+        "leaves its clients to other members",
+    ),
+    (
         "One member is slower than the others",
         |all| all[1].export("quorate_impaired{cause=\"cpu\"} 1\nquorate_impaired{cause=\"wal\"} 0"),
         "impaired",

@@ -6,6 +6,7 @@ use super::{Front, ResponseFuture};
 use crate::api::admission::authentication::{Credentials, admit};
 use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
 use crate::api::errors;
+use crate::api::health_checks::{HEALTH_KEY, check_probe};
 use crate::api::rpc_table::Access;
 use crate::api::services::access::{KeyspaceAccess, Read};
 use crate::api::services::common::header;
@@ -19,9 +20,6 @@ use tonic::{Request, Response, Status};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
-
-/// The key that `endpoint health` reads.
-const HEALTH_KEY: &[u8] = b"health";
 
 pub(super) fn refusal() -> Status {
     Status::permission_denied(
@@ -82,14 +80,15 @@ impl Front {
     /// Fails as a read would. If the read would work, answers "permission denied", which etcdctl
     /// counts as healthy.
     async fn probe_read(&self, request: Request<pb::RangeRequest>) -> Outcome<pb::RangeResponse> {
-        let pb::RangeRequest { key, serializable, .. } = request.into_inner();
-        if key != HEALTH_KEY {
+        let (request, serializable) = (request.get_ref(), request.get_ref().serializable);
+        if request.key != HEALTH_KEY {
             return Err(refusal());
         }
         if self.node().is_restricted_learner() && !serializable {
             return Err(errors::not_for_learners(None));
         }
 
+        check_probe(self.node(), request)?;
         KeyspaceAccess::new(self.node()).view(Read::Keys { serializable }).await?;
         Err(ApiError::PermissionDenied.into())
     }

@@ -1,32 +1,33 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
 use super::provisional::Provisional;
+use super::remote::certificate_in;
 use super::response::{CountedBody, ResponseFuture};
-use super::setup::Setup;
-use super::stream_end::{Ending, either, end_on, end_with_right, ending_with};
-use super::{Front, Services, deadline};
+use super::stream_end::end_with_right;
+use super::{Front, Services};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
-use crate::api::admission::redirect::{Route, can_redirect};
 use crate::api::admission::stream_rights::{Right, StreamRight};
-use crate::api::connection::server::{ConnectionInfo, RequestHandler, Serves};
+use crate::api::connection::server::{ConnectionInfo, Hop, RequestHandler, Serves};
+use crate::api::routing::forwarding::RelayChannel;
 use crate::api::routing::keyspace_selection::{Context, Selectors};
 use crate::api::routing::known_hosts::KnownHosts;
 use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::routing::{forwarding, http_endpoints as pages};
-use crate::api::rpc_table::{self, Access, Kind, RPCS};
+use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
+use crate::member::Outage;
 use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
-use quorate_etcd_api::grpc::headers;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::ops::ControlFlow;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -119,7 +120,7 @@ impl Front {
         }
     }
 
-    /// Looks up where the keyspace `name` is served. A forwarded request is never forwarded again,
+    /// Looks up where the keyspace `name` is served. A request that has been sent to a host stays there,
     /// because members may disagree about a keyspace's location.
     fn find(&self, name: &str, via: &ConnectionInfo) -> Result<Location, ApiError> {
         let mut routes = self.0.routes();
@@ -134,7 +135,7 @@ impl Front {
         let CachedKeyspace { group, front, is_used } =
             cached.get_mut(name).expect("the entry exists or was just inserted");
         *is_used = true;
-        if let Some(host_id) = self.0.node.host_of(*group).filter(|_| !via.is_relayed) {
+        if let Some(host_id) = self.0.node.host_of(*group).filter(|_| via.hop < Some(Hop::ToHost)) {
             return Ok(Location::Remote(host_id));
         }
         if front.is_none() {
@@ -178,9 +179,10 @@ impl Front {
                 return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
             }
 
-            let request = match front.redirect_during_outage(request, &via, &in_flight).await {
-                Ok(request) => request,
-                Err(status) => return status.into_http(),
+            let request = request.map(TonicBody::new);
+            let request = match front.look_up_elsewhere(&name, request, &via, &in_flight).await {
+                ControlFlow::Continue(request) => request,
+                ControlFlow::Break(response) => return response,
             };
             if let Err(why) = front.0.node.wait_current().await {
                 return refusal(is_grpc(&request), &errors::catching_up(&why));
@@ -188,27 +190,6 @@ impl Front {
             drop(in_flight);
             front.route(name, request, &via).await.map(TonicBody::new)
         })
-    }
-
-    /// Sends the client elsewhere, if it would go, while this member cannot update its list of keyspaces.
-    async fn redirect_during_outage<B>(
-        &self,
-        request: http::Request<B>,
-        via: &ConnectionInfo,
-        in_flight: &InFlight,
-    ) -> Result<http::Request<TonicBody>, Status>
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
-        let request = request.map(TonicBody::new);
-        let route = Route { node: self.0.node.clone(), host: None };
-
-        let is_rpc = is_grpc(&request) && via.serves.grpc();
-        let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
-        match rpc.filter(|rpc| is_rpc && can_redirect(rpc, request.headers())) {
-            Some(rpc) if route.outage().is_some() => route.admit(rpc, request, in_flight).await,
-            _ => Ok(request),
-        }
     }
 
     /// Lets an administrator of the default keyspace act as `identity`, the root user of a named one. A
@@ -270,14 +251,14 @@ impl Front {
                 return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
             }
 
-            let admitted = match evicted {
-                Some(_) => Ok(request.map(TonicBody::new)),
-                None => front.redirect_during_outage(request, &via, &in_flight).await,
-            };
-            let request = match admitted {
-                Ok(request) => request,
-                Err(status) => return status.into_http(),
-            };
+            // Loading a keyspace needs only the disk.
+            let mut request = request.map(TonicBody::new);
+            if evicted.is_none() || front.0.node.outage() == Some(Outage::Disk) {
+                request = match front.look_up_elsewhere(&name, request, &via, &in_flight).await {
+                    ControlFlow::Continue(request) => request,
+                    ControlFlow::Break(response) => return response,
+                };
+            }
 
             let node = &front.0.node;
             let waited = match evicted {
@@ -312,77 +293,25 @@ impl Front {
             return ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)));
         }
 
-        let host_id = match found {
-            Location::Local(front) => return front.handle_locally(request, via),
+        match found {
+            Location::Local(front) => front.handle_locally(request, via),
             Location::Evicted(group) => {
-                return self.route_after_wait(name.to_string(), Some(group), request, via.clone());
+                self.route_after_wait(name.to_string(), Some(group), request, via.clone())
             }
-            Location::Remote(host_id) => host_id,
-        };
-        let Setup { counters, relay, .. } = &self.0.setup;
-        let is_rpc = is_grpc(&request) && via.serves.grpc();
-        let in_flight = InFlight::new(&via.load, counters);
-        if in_flight.is_over_limit() {
-            return ResponseFuture::of(std::future::ready(refusal(
-                is_rpc,
-                &in_flight_limits::too_many_requests(),
-            )));
-        }
-        let mut request =
-            request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
-        forwarding::write_origin_headers(request.headers_mut(), name, via);
-
-        let route = Route { node: self.0.node.clone(), host: Some(host_id) };
-        let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
-        let may_leave = rpc.filter(|rpc| is_rpc && can_redirect(rpc, request.headers()));
-        let stream = may_leave.filter(|rpc| rpc.kind == Kind::BidiStream);
-        let outage = stream.map(|rpc| route.clone().stream_must_move(rpc));
-
-        let ending = either(self.end_of_forwarded_call(request.uri().path(), is_rpc), outage);
-        let timeout = headers::timeout(request.headers());
-        let expiry = timeout.map(|timeout| self.0.node.sleep_until(self.0.node.now() + timeout));
-        let channel = relay.to(&self.0.node, host_id);
-
-        let response = async move {
-            if let Some(rpc) = may_leave.filter(|_| route.outage().is_some()) {
-                match route.admit(rpc, request, &in_flight).await {
-                    Ok(admitted) => request = admitted,
-                    Err(status) => return status.into_http(),
-                }
+            Location::Remote(host) => {
+                self.forward((host, Hop::ToHost), name, request.map(TonicBody::new), via)
             }
-            forwarding::forward(channel, request, is_rpc, in_flight).await
-        };
-
-        // The host enforces the client's deadline too, but it may be unreachable.
-        let response = async move {
-            let Some(expiry) = expiry else { return response.await };
-            biased_select! {
-                () = expiry => refusal(is_rpc, &deadline::exceeded()),
-                response = response => response,
-            }
-        };
-        match ending {
-            Some(ending) => ResponseFuture::of(end_on(ending, is_rpc, response)),
-            None => ResponseFuture::of(response),
         }
     }
 
-    /// Returns how this member's stop ends a forwarded call, unless the call ends by itself. The host
-    /// knows nothing of that stop.
-    fn end_of_forwarded_call(&self, path: &str, is_grpc: bool) -> Option<Ending> {
-        let index = if is_grpc { rpc_table::find(path) } else { gateway::rpc_of(path) };
-        let rpc = &RPCS[index?];
-        if rpc.is_subscription() {
-            return Some(ending_with(ApiError::Stopped, self.0.node.stream_must_end()));
-        }
-        if !rpc.is_open_ended() {
-            return None;
-        }
-
-        // The host deletes a waiter's key when it notices the end of the call, which nobody confirms.
-        let error = if rpc.waits_for_turn() { ApiError::Timeout } else { ApiError::Stopped };
-        let node = self.0.node.clone();
-        Some(ending_with(error, async move { node.calls_overdue().await }))
+    /// Returns a channel to this member's own services, which treat its requests as forwarded ones.
+    pub(super) fn loopback(&self) -> RelayChannel {
+        let front = self.clone();
+        RelayChannel::from_fn(move |request| {
+            let tunnel = ConnectionInfo { is_relayed: true, ..ConnectionInfo::default() };
+            let response = front.answer(request, &tunnel);
+            Box::pin(async move { Ok(response.await.map(TonicBody::new)) })
+        })
     }
 
     pub(super) fn handle_locally<B>(
@@ -395,8 +324,14 @@ impl Front {
     {
         let counters = &self.0.setup.counters;
         let in_flight = InFlight::new(&via.load, counters).with_headers(request.headers());
-        if let Some(name) = self.0.certificate(via) {
+        if let Some(name) = certificate_in(self.0.keyspace.as_deref(), via) {
             request.extensions_mut().insert(name);
+        }
+        if via.hop == Some(Hop::Detour) {
+            request.extensions_mut().insert(Hop::Detour);
+            if let Some(voucher) = forwarding::read_voucher(&self.0.node, request.headers()) {
+                request.extensions_mut().insert(voucher);
+            }
         }
 
         if is_grpc(&request) && via.serves.grpc() {
@@ -478,15 +413,5 @@ impl Services {
             self.node.sleep_until(self.node.now() + self.node.eviction_delay()).await;
             self.routes().cached.retain(|_, cached| std::mem::take(&mut cached.is_used));
         }
-    }
-
-    /// Returns the user name from the client certificate. In a named keyspace, the common name must
-    /// have the form `user@keyspace`. A plain user name is not accepted there: one CA may sign the
-    /// certificates for all keyspaces, so such a certificate would be valid in every keyspace.
-    fn certificate(&self, via: &ConnectionInfo) -> Option<CertificateName> {
-        let common_name = via.certificate.as_ref()?;
-        let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };
-        let user = common_name.0.strip_suffix(keyspace.as_str())?.strip_suffix('@')?;
-        Some(CertificateName(user.to_string()))
     }
 }

@@ -1,16 +1,21 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
+use super::outages::may_detour;
 use super::provisional::Provisional;
 use super::response::{Call, ResponseFuture};
-use super::stream_end::{either, end_on, ending_with};
+use super::stream_end::{Ending, either, end_on, ending_with};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
-use crate::api::admission::redirect::{Route, can_redirect};
-use crate::api::admission::require_leader::{first_leader, needs_leader};
+use crate::api::admission::redirect::reword_failed_login;
+use crate::api::admission::require_leader::{
+    first_leader, is_go_client, lacks_leader, needs_leader,
+};
 use crate::api::admission::{authentication, in_flight_limits};
 use crate::api::dispatch::deadline::Deadline;
 use crate::api::errors;
+use crate::api::routing::detour::Detour;
+use crate::api::routing::forwarding::{self, Hop};
 use crate::api::rpc_table;
 use crate::api::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
@@ -32,12 +37,11 @@ impl Front {
     /// counts the request against its connection, if it has one.
     pub fn rpc(
         &self,
-        request: http::Request<TonicBody>,
+        mut request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> ResponseFuture {
         let services = &self.0;
-        let path = request.uri().path();
-        let found = rpc_table::find(path);
+        let found = rpc_table::find(request.uri().path());
         let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
 
         let call = found.map(|rpc| {
@@ -59,64 +63,111 @@ impl Front {
         });
 
         let deadline = Deadline::of(request.headers(), self);
-        let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
-        let lacks_leader = !services.node.has_leader() && needs_leader(request.headers());
-        let must_wait =
-            |rpc: usize| lacks_leader || !services.node.is_current() && RPCS[rpc].needs_state();
-        let may_leave = |rpc: &usize| can_redirect(&RPCS[*rpc], request.headers());
-        let stream_that_may_leave =
-            found.filter(|rpc| RPCS[*rpc].kind == rpc_table::Kind::BidiStream).filter(may_leave);
+        let is_detour = request.extensions().get() == Some(&Hop::Detour);
+        let leaving =
+            found.and_then(|rpc| self.prepare_stream(&RPCS[rpc], &mut request, &in_flight));
+
+        let is_login = found.is_some_and(|rpc| RPCS[rpc].path.ends_with("/Authenticate"));
+        let is_go_login = is_login && is_go_client(request.headers());
 
         let mut inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
-            Some(rpc) if services.node.outage().is_some() && may_leave(&rpc) => {
-                Box::pin(services.clone().redirect_or_call(rpc, request, in_flight.clone()))
-            }
-            Some(rpc) if must_wait(rpc) => {
-                Box::pin(services.clone().call_when_current(rpc, request, in_flight.clone()))
-            }
-            _ => match services.admit(found, path, request.headers()) {
-                Ok(rpc) => Box::pin(services.clone().authenticate_and_call(
-                    &RPCS[rpc],
-                    request,
-                    in_flight.clone(),
-                )),
-                Err(status) => refuse(status),
-            },
+            Some(rpc) => services.call(&RPCS[rpc], request, in_flight.clone()),
+            None => refuse(Status::unimplemented(rpc_table::unknown(request.uri().path()))),
         };
+
+        if is_go_login {
+            inner = Box::pin(async move { reword_failed_login(inner.await) });
+        }
+        if is_detour {
+            let node = services.node.clone();
+            inner = Box::pin(async move {
+                let mut response = inner.await;
+                forwarding::write_applied(&node, &mut response);
+                response
+            });
+        }
 
         let subscription = found.filter(|rpc| RPCS[*rpc].is_subscription());
         let stop =
             subscription.map(|_| ending_with(ApiError::Stopped, services.node.stream_must_end()));
-        let outage = stream_that_may_leave.map(|rpc| services.route().stream_must_move(&RPCS[rpc]));
-        if let Some(ending) = either(stop, outage) {
+        if let Some(ending) = either(stop, leaving) {
             inner = Box::pin(end_on(ending, true, inner));
         }
 
         ResponseFuture { inner, call, in_flight, deadline, limit: services.message_bytes_max }
     }
+
+    /// Gives an open-ended stream the means to move. Returns when it must end for its client to try another
+    /// endpoint. A watch does that by itself, because it must first tell the client where to resume.
+    fn prepare_stream(
+        &self,
+        rpc: &'static Rpc,
+        request: &mut http::Request<TonicBody>,
+        in_flight: &Option<InFlight>,
+    ) -> Option<Ending> {
+        if rpc.kind == rpc_table::Kind::Unary || !rpc.is_open_ended() || !may_detour(rpc, request) {
+            return None;
+        }
+
+        let detour = Detour::new(self.0.destination.clone(), rpc, request);
+        let detour = detour.for_stream(self.loopback(), in_flight.as_ref());
+        let can_leave = rpc.method() == "LeaseKeepAlive" && detour.is_from_go_client();
+        let leaving = can_leave.then(|| Box::pin(detour.clone().until_left()) as Ending);
+
+        request.extensions_mut().insert(detour);
+        leaving
+    }
+}
+
+fn refuse(status: Status) -> BoxFuture<http::Response<TonicBody>> {
+    Box::pin(std::future::ready(status.into_http()))
+}
+
+fn respond(
+    outcome: impl Future<Output = Result<http::Response<TonicBody>, Status>> + Send + 'static,
+) -> BoxFuture<http::Response<TonicBody>> {
+    Box::pin(async move { outcome.await.unwrap_or_else(Status::into_http) })
 }
 
 impl Services {
-    fn route(&self) -> Route {
-        Route { node: self.node.clone(), host: None }
-    }
-
-    async fn redirect_or_call(
-        self: Arc<Services>,
-        rpc: usize,
+    /// Chooses the shortest way to serve a call that this member's state allows.
+    fn call(
+        self: &Arc<Services>,
+        rpc: &'static Rpc,
         request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
-    ) -> http::Response<TonicBody> {
-        // Repeated attempts are recognised by their connection.
-        let admitted = match &in_flight {
-            Some(in_flight) => self.route().admit(&RPCS[rpc], request, in_flight).await,
-            None => Ok(request),
-        };
+    ) -> BoxFuture<http::Response<TonicBody>> {
+        let node = &self.node;
+        if node.outage().is_some() && may_detour(rpc, &request) {
+            return respond(self.clone().call_during_outage(rpc, request, in_flight));
+        }
+        if node.has_lossy_link() && may_detour(rpc, &request) {
+            return respond(self.clone().call_over_lossy_link(rpc, request, in_flight));
+        }
+        if rpc.may_be_repeatable() && !node.is_only_replica() && may_detour(rpc, &request) {
+            return respond(self.clone().call_repeatable(rpc, request, in_flight));
+        }
+        self.call_here(rpc, request, in_flight)
+    }
 
-        match admitted {
-            Ok(request) => self.call_when_current(rpc, request, in_flight).await,
-            Err(status) => status.into_http(),
+    pub(super) fn call_here(
+        self: &Arc<Services>,
+        rpc: &'static Rpc,
+        request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
+    ) -> BoxFuture<http::Response<TonicBody>> {
+        let node = &self.node;
+        let must_wait = !node.has_leader() && needs_leader(request.headers())
+            || !node.is_current() && rpc.needs_state()
+            || node.is_behind_relayed() && rpc.is_for_any_member();
+        if must_wait {
+            return Box::pin(self.clone().call_when_current(rpc, request, in_flight));
+        }
+
+        match self.admit(rpc, request.headers()) {
+            Ok(()) => Box::pin(self.clone().authenticate_and_call(rpc, request, in_flight)),
+            Err(status) => refuse(status),
         }
     }
 
@@ -124,47 +175,42 @@ impl Services {
     /// on the applied state. Also refuses a request that requires a leader while there is none.
     async fn call_when_current(
         self: Arc<Services>,
-        rpc: usize,
+        rpc: &'static Rpc,
         request: http::Request<TonicBody>,
         in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
         let node = &self.node;
-        let path = request.uri().path();
         let headers = request.headers();
         let admitted = async {
-            if RPCS[rpc].needs_state() {
-                first_leader(node, headers, RPCS[rpc].method() == "Watch").await?;
+            if rpc.needs_state() {
+                first_leader(node, headers, rpc.method() == "Watch").await?;
                 node.wait_current().await.map_err(|why| errors::catching_up(&why))?;
             }
-            self.admit(Some(rpc), path, headers)?;
-            if needs_leader(headers) && !node.finds_leader().await {
+            self.admit(rpc, headers)?;
+            if lacks_leader(node, rpc, headers).await {
                 return Err(Status::from(ApiError::NoLeader));
+            }
+            if rpc.is_for_any_member() {
+                node.reach_relayed().await?;
             }
             Ok(())
         };
 
         match admitted.await {
-            Ok(()) => self.authenticate_and_call(&RPCS[rpc], request, in_flight).await,
+            Ok(()) => self.authenticate_and_call(rpc, request, in_flight).await,
             Err(status) => status.into_http(),
         }
     }
 
-    /// Checks whether this member can accept the RPC. For example, it rejects an unknown method, and
-    /// an RPC that a learner does not serve.
-    /// Returns the RPC's index in `RPCS`.
-    fn admit(
-        &self,
-        rpc: Option<usize>,
-        path: &str,
-        headers: &http::HeaderMap,
-    ) -> Result<usize, Status> {
-        let rpc = rpc.ok_or_else(|| Status::unimplemented(rpc_table::unknown(path)))?;
+    /// Checks whether this member can accept the RPC. For example, it rejects one that a learner does not
+    /// serve.
+    fn admit(&self, rpc: &Rpc, headers: &http::HeaderMap) -> Result<(), Status> {
         self.node.check_served()?;
 
-        if RPCS[rpc].of_cluster && !self.node.is_default() {
+        if rpc.of_cluster && !self.node.is_default() {
             return Err(ApiError::OnlyInDefaultKeyspace.into());
         }
-        if !RPCS[rpc].on_learner && self.node.is_restricted_learner() {
+        if !rpc.on_learner && self.node.is_restricted_learner() {
             let version =
                 headers::first(headers, "client-api-version").map(|version| version.as_bytes());
             return Err(errors::not_for_learners(version));
@@ -175,12 +221,12 @@ impl Services {
         {
             return Err(Status::invalid_argument("etcdserver: invalid client api version"));
         }
-        Ok(rpc)
+        Ok(())
     }
 
     /// Authenticates the caller if auth is enabled, applies the keyspace's rate limit, and calls
     /// the service.
-    async fn authenticate_and_call(
+    pub(super) async fn authenticate_and_call(
         self: Arc<Services>,
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,

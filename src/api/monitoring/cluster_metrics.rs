@@ -24,6 +24,18 @@ pub fn write(page: &mut Page, node: &NodeHandle) {
         page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
     }
 
+    let name = "quorate_member_counts_towards_quorum";
+    let help = "0 if the member whose ID is in the Remote label has a WAL that hangs, or that lacks \
+                entries which were committed two election timeouts ago.";
+    page.family(name, Type::Gauge, help);
+    for id in root.members.keys() {
+        page.value(
+            name,
+            &[("Remote", &id.to_string())],
+            u64::from(node.counts_towards_quorum(*id)),
+        );
+    }
+
     let name = "quorate_member_info";
     let help = "1 for each member, with its name and client URLs. There are no series while auth is \
                 enabled, because only users may then list the members.";

@@ -211,7 +211,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
 
 fn placements(page: &mut Page, node: &NodeHandle) {
     let root = node.cluster_state();
-    let up = root.members.keys().copied().filter(|id| node.reaches(*id)).collect();
+    let up = root.members.keys().copied().filter(|id| node.can_rely_on(*id)).collect();
     let placed = || root.catalogue.placements().map(|(_, it)| it);
     let short = placed()
         .filter(|placement| (placement.homes.intersection(&up).count() as u64) < placement.copies);

@@ -1,38 +1,54 @@
-//! Forwards requests for a keyspace that is hosted on other members, so that every member can serve
-//! every keyspace. Requests are passed on unchanged, over HTTP/2 in a tunnel between the peer
+//! Forwards requests for a keyspace that is hosted on other members, or that this member cannot serve
+//! now. Requests are passed on unchanged, over HTTP/2 in a tunnel between the peer
 //! ports.
 //!
 //! The receiving member checks permissions. Headers describe the client's original connection: its
 //! keyspace, its certificate and the kind of port. They overwrite any client headers with the same
-//! names, and are trusted only on a tunnel. A forwarded request is never retried.
+//! names, and are trusted only on a tunnel. A forwarded write is never retried.
 
 use super::refusal::refusal;
 use crate::api::admission::authentication::CertificateName;
-use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::admission::in_flight_limits::{ConnectionLoad, InFlight};
 use crate::api::connection::server::{ConnectionInfo, Serves};
 use crate::api::relay_channels::{connection_lost_status, unreachable_status};
+use crate::member::NodeHandle;
+use crate::member::logins::Voucher;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
+use quorate_engine::types::version::ClusterVersion;
+use quorate_kv::types::auth::PasswordId;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 
+pub(crate) use crate::api::connection::server::Hop;
 pub use crate::api::relay_channels::{Relay, RelayChannel};
 
 const KEYSPACE: &str = "quorate-via-keyspace";
 const CERTIFICATE: &str = "quorate-via-certificate";
 const PORT: &str = "quorate-via-port";
+const HOP: &str = "quorate-via-hop";
+const VOUCHER: &str = "quorate-via-login";
+pub(crate) const RESUME: &str = "quorate-via-resume";
+/// In the response to a detour: the index that the serving member had applied.
+const APPLIED: &str = "quorate-via-applied";
 const PORTS: [Serves; 5] =
     [Serves::Everything, Serves::Grpc, Serves::Http, Serves::Status, Serves::Strangers];
 
+fn text(text: &str) -> HeaderValue {
+    HeaderValue::try_from(BASE64_STANDARD.encode(text)).expect("it is ASCII")
+}
+
+fn read_text(headers: &HeaderMap, name: &str) -> Option<String> {
+    String::from_utf8(BASE64_STANDARD.decode(headers.get(name)?).ok()?).ok()
+}
+
 /// Writes the headers that describe the client's original connection to the receiving member.
 pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &ConnectionInfo) {
-    let text =
-        |text: &str| HeaderValue::try_from(BASE64_STANDARD.encode(text)).expect("it is ASCII");
     headers.insert(KEYSPACE, text(keyspace));
     let port = PORTS.iter().position(|port| *port == via.serves).expect("all are listed");
     headers.insert(PORT, text(&port.to_string()));
@@ -40,16 +56,61 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         Some(name) => headers.insert(CERTIFICATE, text(&name.0)),
         None => headers.remove(CERTIFICATE),
     };
+    for name in [HOP, VOUCHER, RESUME] {
+        headers.remove(name);
+    }
+
     headers.remove(http::header::HOST);
     // Remove the client's `Connection` header. Any header that it names is stripped when the
     // request is sent over HTTP/2, so a client could use it to remove the headers set above.
     headers.remove(http::header::CONNECTION);
 }
 
+pub(crate) fn write_hop(headers: &mut HeaderMap, hop: Hop) {
+    match hop {
+        Hop::Lookup => headers.insert(HOP, HeaderValue::from_static("lookup")),
+        Hop::ToHost => headers.remove(HOP),
+        Hop::Detour => headers.insert(HOP, HeaderValue::from_static("detour")),
+    };
+}
+
+pub(crate) fn write_voucher(headers: &mut HeaderMap, Voucher { user, password }: &Voucher) {
+    headers.insert(VOUCHER, text(&format!("{} {user}", password.0)));
+}
+
+/// Returns the voucher of a request that has arrived through a tunnel.
+pub(crate) fn read_voucher(node: &NodeHandle, headers: &HeaderMap) -> Option<Voucher> {
+    // A member of an earlier release would pass on such a header of its client.
+    let text = read_text(headers, VOUCHER)
+        .filter(|_| node.cluster_state().version >= ClusterVersion::V6)?;
+    let (password, user) = text.split_once(' ')?;
+    Some(Voucher { user: user.to_string(), password: PasswordId(password.parse().ok()?) })
+}
+
+/// Says in the response to a detour how new the state is that it comes from.
+pub(crate) fn write_applied(node: &NodeHandle, response: &mut Response<Body>) {
+    response.headers_mut().insert(APPLIED, node.applied_index().into());
+}
+
+/// Prepares the response to a detour for the client. `node` is the keyspace's replica on this member.
+pub(crate) fn accept(node: &NodeHandle, mut response: Response<Body>) -> Response<Body> {
+    let applied = response.headers_mut().remove(APPLIED);
+    if let Some(index) = applied.and_then(|it| it.to_str().ok()?.parse().ok()) {
+        node.note_relayed_index(index);
+    }
+    response.map(|body| Body::new(ForwardedBody { body, is_grpc: true, _in_flight: None }))
+}
+
 /// Reconstructs the client's original connection from the headers of a request that arrived through
 /// `tunnel`.
 pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> ConnectionInfo {
-    let text = |name| String::from_utf8(BASE64_STANDARD.decode(headers.get(name)?).ok()?).ok();
+    let text = |name| read_text(headers, name);
+    let hop = match headers.get(HOP).map(HeaderValue::as_bytes) {
+        Some(b"lookup") => Hop::Lookup,
+        Some(b"detour") => Hop::Detour,
+        _ => Hop::ToHost,
+    };
+
     let port = text(PORT).and_then(|port| PORTS.get(port.parse::<usize>().ok()?));
     ConnectionInfo {
         serves: port.copied().unwrap_or(Serves::Strangers),
@@ -60,7 +121,8 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
         // Give each forwarded request its own counters for the in-flight limits, so that clients
         // that share the tunnel do not share one allowance. The forwarding member has already
         // applied the limits to the client's real connection.
-        load: Default::default(),
+        load: ConnectionLoad::of_forwarded_request().into(),
+        hop: Some(hop),
         ..tunnel.clone()
     }
 }
@@ -68,7 +130,8 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
 /// Returns whether a request's headers say that another member forwarded it. A client can forge
 /// this but gains nothing: this member then merely does not pass the request on to other members.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
-    headers.contains_key(KEYSPACE)
+    // A detour leaves the whole request to this member.
+    headers.contains_key(KEYSPACE) && !headers.contains_key(HOP)
 }
 
 pub async fn forward(
@@ -85,9 +148,8 @@ pub async fn forward(
     }
 
     match to.call(request).await {
-        Ok(response) => {
-            response.map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }))
-        }
+        Ok(response) => response
+            .map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: Some(in_flight) })),
         Err(status) => refusal(is_grpc, &status),
     }
 }
@@ -97,7 +159,7 @@ pub async fn forward(
 struct ForwardedBody {
     body: Body,
     is_grpc: bool,
-    _in_flight: InFlight,
+    _in_flight: Option<InFlight>,
 }
 
 impl http_body::Body for ForwardedBody {

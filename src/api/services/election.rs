@@ -1,5 +1,7 @@
 //! The Election service: elects one leader at a time for a name, and publishes the leader's value.
 
+mod movable;
+
 use super::access::KeyspaceAccess;
 use super::common::header;
 use super::contender::{self, Claim};
@@ -7,6 +9,7 @@ use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, prefix_range};
 use crate::api::admission::authentication::caller_of;
 use crate::api::responses::step_stream::unfold;
 use crate::member::NodeHandle;
+use movable::MovableObserver;
 use quorate_etcd_api::convert::key_value_to_proto;
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_server::Election;
@@ -74,16 +77,24 @@ impl Election for ElectionService<KeyspaceAccess> {
 
     async fn observe(
         &self,
-        request: Request<pb::LeaderRequest>,
+        mut request: Request<pb::LeaderRequest>,
     ) -> Result<Response<BoxStream<pb::LeaderResponse>>, Status> {
-        let recipe = self.recipe(&request);
+        let (recipe, detour) = (self.recipe(&request), request.extensions_mut().remove());
+        let name = request.into_inner().name;
         let observer = Observer {
             recipe,
-            prefix: prefix_range(&request.into_inner().name),
+            prefix: prefix_range(&name),
             responses: VecDeque::new(),
             range_watch: None,
         };
-        let stream = unfold(Some(observer), |observer| async move { observer?.next().await });
+
+        let step = |observer: Option<MovableObserver>| async move {
+            let mut observer = observer?;
+            let response = observer.next().await;
+            let rest = response.is_ok().then_some(observer);
+            Some((response, rest))
+        };
+        let stream = unfold(Some(MovableObserver::new(observer, name, detour)), step);
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -115,15 +126,13 @@ struct Observer {
 }
 
 impl Observer {
-    /// Returns the next response and the state to continue with, which is `None` after an error.
-    async fn next(mut self) -> Option<(Result<pb::LeaderResponse, Status>, Option<Observer>)> {
+    /// Returns the next response. Cancel-safe.
+    async fn next(&mut self) -> Result<pb::LeaderResponse, Status> {
         loop {
             if let Some(response) = self.responses.pop_front() {
-                return Some((Ok(response), Some(self)));
+                return Ok(response);
             }
-            if let Err(status) = self.step().await {
-                return Some((Err(status), None));
-            }
+            self.step().await?;
         }
     }
 

@@ -7,6 +7,7 @@ use super::common::{header, unexpected};
 use crate::api::admission::authentication::{caller_of, confirm};
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::errors::{after_write, in_keyspace, not_for_learners};
+use crate::api::health_checks::check_probe;
 use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
@@ -81,6 +82,7 @@ impl Kv for KvService<KeyspaceAccess> {
             return Err(not_for_learners(version.map(|version| version.as_encoded_bytes())));
         }
 
+        check_probe(&self.node, request.get_ref())?;
         let request = convert::range_from_proto(request.into_inner())?;
         let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
 

@@ -4,7 +4,10 @@
 //! into calls to the hub, and the hub's output into etcd's exact responses. It also splits
 //! responses into fragments, and shares encoded events between the watchers of a thread.
 
+mod handover;
 pub(super) mod large_events;
+pub(crate) mod relay;
+mod resume;
 mod rights;
 
 use super::access::KeyspaceAccess;
@@ -15,14 +18,16 @@ use crate::api::admission::stream_rights::check_reader;
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::responses::step_stream::{flat, unfold};
+use crate::api::routing::detour::Detour;
 use crate::api::rpc_table::{CODE_NAMES, Counters, WATCH};
 use crate::member::time_slice::TimeSlice;
 use crate::member::watches::WatchOutput;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use futures_util::stream::{SelectAll, StreamExt as _, select_all};
+use handover::{Receiver, Review};
 use large_events::{LargeEvents, Source};
-use quorate_engine::io::biased_select;
+use quorate_engine::io::{BoxFuture, biased_select};
 use quorate_etcd_api::encoding::{Encodings, WatchFrame, split};
 use quorate_etcd_api::grpc::raw_chunks::RawChunks;
 use quorate_etcd_api::proto::etcdserverpb as pb;
@@ -32,8 +37,11 @@ use quorate_kv::mvcc::event_bytes;
 use quorate_kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
 use quorate_kv::types::{ApiError, KeyRange};
 use quorate_raft::buggify;
+use relay::Relay;
+use resume::Resume;
 use rights::WatchRights;
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
@@ -68,10 +76,21 @@ impl WatchService {
 impl Watch for WatchService {
     async fn watch(
         &self,
-        request: Request<Streaming<pb::WatchRequest>>,
+        mut request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<BoxStream<WatchFrame>>, Status> {
+        let resume = Resume::read(request.metadata().as_ref(), request.extensions());
+        let receiver = match request.extensions_mut().remove::<Detour>() {
+            Some(detour) => Receiver::MovableClient(Box::new(detour), None),
+            None if resume.is_some() => Receiver::Relay(None),
+            None => Receiver::Client,
+        };
+
         let hub = self.node.open_watch()?;
-        let session = Session {
+        let mut session = Session {
+            receiver,
+            next_review: review_timer(&self.node),
+            is_review_due: false,
+            unconfirmed: 0,
             node: self.node.clone(),
             options: self.options.clone(),
             credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
@@ -85,15 +104,28 @@ impl Watch for WatchService {
             fragment_bytes_max: self.fragment_bytes_max,
             counters: self.counters.clone(),
             encodings: self.encodings.clone(),
-            is_finished: false,
+            end: None,
             time_slice: TimeSlice::begin(&self.node),
         };
-        Ok(Response::new(Box::pin(flat(unfold(session, Session::next)))))
+
+        if let Some(resume) = resume {
+            session.resume(resume).await?;
+        }
+        Ok(Response::new(Box::pin(flat(unfold(Some(session), Session::next)))))
     }
+}
+
+fn review_timer(node: &NodeHandle) -> BoxFuture<()> {
+    node.sleep_until(node.now() + node.election_timeout() / 2)
 }
 
 /// The state of one watch stream.
 struct Session {
+    receiver: Receiver,
+    next_review: BoxFuture<()>,
+    is_review_due: bool,
+    /// The resumed watchers whose creation the hub has yet to confirm. Their client expects no response.
+    unconfirmed: usize,
     node: KeyspaceAccess,
     options: Arc<AuthOptions>,
     credentials: Credentials,
@@ -114,7 +146,8 @@ struct Session {
     fragment_bytes_max: usize,
     counters: Arc<Counters>,
     encodings: Arc<Mutex<Encodings>>,
-    is_finished: bool,
+    /// The status with which the stream ends once `responses` are sent.
+    end: Option<Status>,
     time_slice: TimeSlice,
 }
 
@@ -129,7 +162,24 @@ enum Waiting {
 type Item = Result<VecDeque<WatchFrame>, Status>;
 
 impl Session {
-    async fn next(mut self) -> Option<(Item, Session)> {
+    /// Returns the next responses, and the session unless the stream has ended.
+    async fn next(session: Option<Session>) -> Option<(Item, Option<Session>)> {
+        let mut session = session?;
+        let status = match session.advance().await {
+            Ok(ControlFlow::Continue(responses)) => return Some((Ok(responses), Some(session))),
+            Ok(ControlFlow::Break(relay)) => {
+                let requests = std::mem::take(&mut session.requests);
+                let chunks = session.chunks.take().expect("a call with a detour has them");
+                drop(session);
+                Box::pin(relay.run(requests, chunks)).await
+            }
+            Err(status) => status,
+        };
+        Some((Err(status), None))
+    }
+
+    /// Returns the next responses, or the relay that has taken the stream over.
+    async fn advance(&mut self) -> Result<ControlFlow<Box<Relay>, VecDeque<WatchFrame>>, Status> {
         loop {
             if !self.responses.is_empty() {
                 let responses = std::mem::take(&mut self.responses);
@@ -140,26 +190,31 @@ impl Session {
                     self.node.sleep_until(at).await;
                 }
                 self.counters.sent(WATCH, responses.len() as u64);
-                return Some((Ok(responses), self));
+                return Ok(ControlFlow::Continue(responses));
             }
 
-            if self.is_finished {
-                return None;
-            }
-            if self.waiting.is_empty()
-                && let Err(status) = self.rights.check()
-            {
-                self.is_finished = true;
-                return Some((Err(status), self));
+            if let Some(status) = self.end.take() {
+                return Err(status);
             }
             if !self.waiting.is_empty() {
-                if let Some(events) = self.encode_waiting()
-                    && let Err(status) = Box::pin(self.send_in_chunks(events)).await
-                {
-                    self.is_finished = true;
-                    return Some((Err(status), self));
+                if let Some(events) = self.encode_waiting() {
+                    Box::pin(self.send_in_chunks(events)).await?;
                 }
                 continue;
+            }
+            self.rights.check()?;
+
+            if self.is_review_due {
+                let review = Box::pin(self.review()).await;
+                self.is_review_due = matches!(review, Review::Postponed);
+                match review {
+                    Review::Moves(relay) => return Ok(ControlFlow::Break(relay)),
+                    Review::Ends(status) => self.end = Some(status),
+                    Review::Postponed | Review::Stays => {}
+                }
+                if self.end.is_some() || !self.responses.is_empty() {
+                    continue;
+                }
             }
 
             let step = {
@@ -168,6 +223,7 @@ impl Session {
                 // Requests have priority, unless the client has left too many responses unread.
                 let takes_requests = !hub.is_full() && !requests.is_empty();
                 biased_select! {
+                    () = &mut self.next_review => Step::Review,
                     request = requests.next(), if takes_requests => {
                         Step::ClientRequest(request.transpose())
                     },
@@ -188,20 +244,15 @@ impl Session {
                 }
                 // The client has closed its side of the stream. As in etcd, its watchers continue.
                 Step::ClientRequest(Ok(None)) => {}
-                Step::ClientRequest(Err(status)) => {
-                    self.is_finished = true;
-                    return Some((Err(status), self));
-                }
-                Step::LeaderLost => {
-                    self.is_finished = true;
-                    return Some((Err(ApiError::NoLeader.into()), self));
-                }
+                Step::ClientRequest(Err(status)) => return Err(status),
+                Step::LeaderLost => return Err(ApiError::NoLeader.into()),
                 // The next iteration checks the stream's rights.
                 Step::UsersChanged => {}
                 Step::HubOutput(Some(out)) => self.queue_responses(out),
-                Step::HubOutput(None) => {
-                    self.is_finished = true;
-                    return Some((Err(ApiError::Stopped.into()), self));
+                Step::HubOutput(None) => return Err(ApiError::Stopped.into()),
+                Step::Review => {
+                    self.next_review = review_timer(&self.node);
+                    self.is_review_due = true;
                 }
             }
         }
@@ -233,24 +284,27 @@ impl Session {
         }
     }
 
-    /// Checks the watcher limit and the caller's permission for a new watcher. The error is the
-    /// response to send.
-    async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
+    /// Checks the watcher limit and the caller's permission for a new watcher.
+    async fn check_new_watcher(&mut self, range: &KeyRange) -> Result<(), ApiError> {
         let node = &self.node;
-        let checked = async {
-            node.check_watchers()?;
-            node.check_open_to_all().await?;
-            if !node.auth_enabled() {
-                return Ok(());
-            }
+        node.check_watchers()?;
+        node.check_open_to_all().await?;
+        if !node.auth_enabled() {
+            return Ok(());
+        }
 
-            let login = self.credentials.login(node, &self.options).await?;
-            check_reader(&node.auth(), login.as_ref(), [range])?;
-            self.rights.log_in(login);
-            Ok(())
-        };
+        let login = self.credentials.login(node, &self.options).await?;
+        check_reader(&node.auth(), login.as_ref(), [range])?;
+        self.rights.log_in(login);
+        Ok(())
+    }
 
-        checked.await.map_err(|error| {
+    /// Like `check_new_watcher`, but the error is the response to send.
+    async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
+        let checked = self.check_new_watcher(range).await;
+        let node = &self.node;
+
+        checked.map_err(|error| {
             let status = in_keyspace(node, error);
             let revision = node.revision();
             WatchFrame {
@@ -286,10 +340,11 @@ impl Session {
         }
     }
 
-    fn queue_responses(&mut self, out: WatchOutput) {
+    fn queue_responses(&mut self, mut out: WatchOutput) {
         if !self.rights.admit(&out) {
             return;
         }
+        self.prepare_for_relay(&mut out);
 
         match out {
             WatchOutput::Large(events) if self.chunks.is_some() => {
@@ -444,6 +499,7 @@ enum Step {
     HubOutput(Option<WatchOutput>),
     LeaderLost,
     UsersChanged,
+    Review,
 }
 
 /// Returns the keys that a watcher of `range` must be allowed to read. An empty key stands for the

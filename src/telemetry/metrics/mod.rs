@@ -12,7 +12,7 @@ mod text;
 #[doc(inline)]
 pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
-pub(crate) use text::{write_disk_stalls, write_verdicts};
+pub(crate) use text::{write_disk_stalls, write_outage, write_verdicts};
 
 use quorate_engine::apply::checkpoint::Causes;
 use quorate_engine::core::full_disk::DiskReport;

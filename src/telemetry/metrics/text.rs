@@ -1,7 +1,6 @@
 //! Formats a member's metrics for Prometheus.
 
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
-use quorate_engine::runtime::DiskFile;
 use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::health::{Resource, Symptom, Verdicts};
@@ -36,16 +35,26 @@ fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
 
 pub(crate) fn write_disk_stalls(
     page: &mut Page,
-    stalled_for: impl Fn(DiskFile) -> Option<Duration>,
+    stalled_for: impl Fn(Resource) -> Option<Duration>,
 ) {
     let name = "quorate_disk_stalled_seconds";
     let help = "How long an operation on the disk of the store or the WAL has not returned; 0 unless \
                 it has taken over a second.";
     page.family(name, Type::Gauge, help);
 
-    for file in DiskFile::ALL {
+    for file in [Resource::Store, Resource::Wal] {
         let seconds = stalled_for(file).unwrap_or_default().as_secs_f64();
         page.value(name, &[("file", file.label())], seconds);
+    }
+}
+
+pub(crate) fn write_outage(page: &mut Page, outage: Option<&str>) {
+    let name = "quorate_out_of_service";
+    let help = "Present, with the cause, while this member cannot serve the default keyspace by itself \
+                although another member may.";
+    page.family(name, Type::Gauge, help);
+    if let Some(cause) = outage {
+        page.value(name, &[("cause", cause)], 1);
     }
 }
 

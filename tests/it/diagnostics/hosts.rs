@@ -119,16 +119,13 @@ fn a_member_with_a_hung_disk_is_named_and_goes_on_serving() {
     scene.member(0).wait_for_log(&["this member is impaired"]);
 
     let client = scene.member(0).client();
-    let verdict = scene.expect(&[], "stalled-disk");
+    let verdict = scene.expect(&[], "stalled-disk not-in-quorum out-of-service");
     verdict.says(&format!("{client} has a stalled disk: an operation on its WAL"));
     verdict.says(&format!("{client} is clearly slower than another member"));
 
     scene.ctl(0, "put k w");
     scene.ctl(0, "get k");
-    for path in ["/readyz", "/livez", "/health"] {
-        let (status, text) = http_get(&client, path).expect("an answer");
-        assert_eq!(status, 200, "{path}: {text}");
-    }
+    assert_eq!(http_get(&client, "/livez").expect("an answer").0, 200);
 }
 
 #[requires(faketime)]

@@ -11,7 +11,6 @@ mod headers;
 mod leaderless;
 mod leases;
 mod ranges;
-mod redirects;
 mod revisions;
 mod txns;
 mod watches;

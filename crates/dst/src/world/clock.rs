@@ -85,9 +85,10 @@ impl<A: Application> World<A> {
         }
 
         let began_us = self.live(m).store_step_began_us;
-        if let Some(began_us) = began_us.filter(|it| it + every_us <= now_us) {
-            self.report_delay(m, Resource::Store, began_us);
-        }
+        let running_us = began_us.map(|it| now_us.saturating_sub(it)).filter(|us| *us >= every_us);
+        let delayed = Action::Delayed { by: Resource::Store, ms: running_us.unwrap_or(0) / MS };
+        let now_ms = self.slots[m].now_ms(now_us);
+        self.live(m).handle(now_ms, delayed);
     }
 
     /// Resumes a paused member, and delivers the events that were deferred during the pause.

@@ -101,7 +101,8 @@ pub struct Health {
     /// Members that have been connected for at least `CoreConfig::healthy_ms`, including the
     /// leader.
     pub connected: BTreeSet<NodeId>,
-    /// Members that are currently connected, including the leader.
+    /// Members that are currently connected, including the leader. Neither set has a member that does not
+    /// count towards the quorum.
     pub up: BTreeSet<NodeId>,
     /// The match index of each member other than the leader.
     pub matched: Vec<(NodeId, u64)>,

@@ -272,7 +272,8 @@ pub enum Action<M: StateMachine> {
     /// A checkpoint has begun, and waits for `ApplyWorkerJob::FollowWal`.
     #[doc(hidden)]
     CheckpointAwaitsWal,
-    /// The driver has had to wait this long for the CPU or for one operation of a disk.
+    /// The driver has had to wait this long for the CPU or for a sync of the WAL. For the store, it says
+    /// before each tick how long the oldest operation has been running.
     #[doc(hidden)]
     Delayed { by: Resource, ms: u64 },
     /// This member is a learner that is to be promoted once it has caught up.

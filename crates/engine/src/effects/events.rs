@@ -171,6 +171,9 @@ pub enum Event {
     /// This member has become clearly slower than another because of this resource, or no longer is.
     #[doc(hidden)]
     Impaired(Option<Resource>),
+    /// An operation on this disk has been running for a second.
+    #[doc(hidden)]
+    DiskStalled(Resource),
     /// This disk has begun to keep the member from following the cluster, or none does any longer.
     #[doc(hidden)]
     Blocked(Option<Resource>),
@@ -208,6 +211,7 @@ impl Event {
             Event::TransferFailed(..) => "TransferFailed",
             Event::Impaired(Some(_)) => "Impaired",
             Event::Impaired(None) => "Recovered",
+            Event::DiskStalled(_) => "DiskStalled",
             Event::Blocked(Some(_)) => "Blocked",
             Event::Blocked(None) => "Unblocked",
             Event::VerdictsChanged(_) => "VerdictsChanged",

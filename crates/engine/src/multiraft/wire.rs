@@ -13,6 +13,7 @@ use crate::codec::encoding::{
 use crate::codec::table::{Versioned, wire_table};
 use crate::codec::{DecodeError, Reader};
 use crate::repair::RepairMessage;
+use crate::types::health::Unserved;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, LogIndex, Message, NodeId, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -110,6 +111,9 @@ pub enum NodeMessage {
     /// repeated for as long as that holds.
     #[doc(hidden)]
     ReplicaDiffers { member: NodeId },
+    /// Precedes each `Health` message of a member that falls short in something.
+    #[doc(hidden)]
+    Shortfall(Box<Shortfall>),
 }
 
 // Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
@@ -138,6 +142,7 @@ wire_table! {
             since ClusterVersion::V5;
         20 => Health(report: Boxed<Nested>), since ClusterVersion::V5;
         21 => ReplicaDiffers { member: Varint }, since ClusterVersion::V5;
+        22 => Shortfall(shortfall: Boxed<Nested>), since ClusterVersion::V6;
         verbatim Extension, since ClusterVersion::V1;
     }
 }
@@ -200,6 +205,22 @@ wire_table! {
         distant: List<Varint, 1>,
         is_impaired: Flag,
     }
+}
+
+/// Which clients a member cannot serve, and whether it fails to count towards the quorum.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Shortfall {
+    pub unserved: Unserved,
+    pub is_unsynced: bool,
+}
+
+wire_table! {
+    struct Shortfall { unserved: Nested, is_unsynced: Flag }
+}
+
+wire_table! {
+    struct Unserved { all: Flag, groups: List<Varint, 1> }
 }
 
 /// How far the sender has got in an upgrade of the cluster version. It is sent until the upgrade is

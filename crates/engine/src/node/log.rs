@@ -77,9 +77,6 @@ impl Log {
                     );
                 }
             }
-            Observation::DiskStalled(file) => {
-                warn!(file = file.label(), "a disk operation has not returned for over a second");
-            }
             Observation::StoreSynced(group, took) if took > SLOW_SYNC => {
                 warn!(group = name(group), ?took, "a slow `sync` has ended");
             }
@@ -141,11 +138,11 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
             warn!(cause = cause.label(), "this member is clearly slower than another");
         }
         Event::Impaired(None) => info!("this member is as fast as the others again"),
+        Event::DiskStalled(disk) => {
+            warn!(file = disk.label(), "a disk operation has not returned for over a second");
+        }
         Event::Blocked(Some(disk)) => {
-            warn!(
-                file = disk.label(),
-                "unsaved writes keep this member from following the cluster"
-            );
+            warn!(file = disk.label(), "a disk keeps this member from following the cluster");
         }
         Event::Blocked(None) => info!("this member follows the cluster again"),
         Event::LeaderTransferPostponed { group, to, for_ms, delay } => {

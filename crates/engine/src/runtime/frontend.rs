@@ -1,6 +1,5 @@
 //! The hooks through which an application extends the runtime.
 
-use super::DiskFile;
 use super::readiness::CatchingUp;
 use super::shared::Shared;
 use super::slots::GroupSlot;
@@ -73,9 +72,6 @@ pub enum Observation<'a, M: StateMachine> {
     /// A store of the application's own was synced, which took this long.
     #[doc(hidden)]
     StoreSynced(GroupId, Duration),
-    /// An operation on the disk of this file has been running for over a second.
-    #[doc(hidden)]
-    DiskStalled(DiskFile),
     /// An idle group was evicted from memory.
     Evicted,
     /// The connection to this peer was lost.

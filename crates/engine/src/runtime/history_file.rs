@@ -5,7 +5,6 @@
 //! and is true by itself, so a torn write loses only some evidence. The checksum is keyed with the
 //! directory's ID, which voids a file that an earlier member has left.
 
-use super::disk_stalls::DiskFile;
 use super::shared::lock;
 use crate::boot::marker_file::MarkerFile;
 use crate::identity::{Conflict, History, Run};
@@ -15,6 +14,13 @@ use crate::types::{Incarnation, StorageError};
 use bytes::{Buf, BufMut};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+
+/// Names a disk by the file that a member keeps on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskFile {
+    Store,
+    Wal,
+}
 
 const HISTORY: &str = "history";
 const DIVERGED: &str = "diverged";

@@ -9,7 +9,6 @@
 
 mod catch_up;
 mod clean_shutdown;
-mod disk_stalls;
 mod frontend;
 mod history_file;
 pub mod mailbox;
@@ -23,8 +22,6 @@ pub mod startup;
 pub mod tasks;
 pub mod wake_queue;
 
-#[doc(hidden)]
-pub use disk_stalls::DiskFile;
 pub use frontend::{Frontend, Observation, ViewOf};
 pub use shared::{peers, slots};
 pub use start::{OpenError, PeerConfig, start};

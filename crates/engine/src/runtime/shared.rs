@@ -9,7 +9,6 @@ mod repair;
 pub mod slots;
 
 use super::Frontend;
-use super::disk_stalls::{DiskFile, DiskStalls};
 pub use super::lock;
 use super::mailbox::Mailbox;
 use super::readiness::Readiness;
@@ -30,7 +29,6 @@ use repair::Repairs;
 use slots::Slots;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
@@ -155,8 +153,7 @@ pub struct Shared<F: Frontend> {
     pub(super) readiness: Readiness,
     pub(super) repairs: Repairs,
     pub(crate) failed: failures::FailedReplicas,
-    pub(super) disk_stalls: DiskStalls,
-    verdicts: Mutex<Verdicts>,
+    verdicts: Mutex<Arc<Verdicts>>,
     /// Whether `verdicts` says anything. It spares the requests of a healthy cluster that lock.
     has_verdicts: AtomicBool,
     /// The cluster's membership and its list of groups, as last published to client tasks.
@@ -177,9 +174,6 @@ pub struct Shared<F: Frontend> {
     ended: Mutex<Option<ExitReason>>,
     stopping: AtomicBool,
     on_stop: Notify,
-    /// When any group last lost its leader, as a `Mono`.
-    #[doc(hidden)]
-    pub leader_lost_at: AtomicU64,
 }
 
 impl<F: Frontend> Shared<F> {
@@ -204,7 +198,6 @@ impl<F: Frontend> Shared<F> {
             readiness: Readiness::default(),
             repairs: Repairs::default(),
             failed: Default::default(),
-            disk_stalls: DiskStalls::default(),
             verdicts: Mutex::default(),
             has_verdicts: AtomicBool::new(false),
             root: Mutex::new(root),
@@ -216,7 +209,6 @@ impl<F: Frontend> Shared<F> {
             ended: Mutex::new(None),
             stopping: AtomicBool::new(false),
             on_stop: Notify::new(),
-            leader_lost_at: AtomicU64::new(0),
         }
     }
 
@@ -260,29 +252,20 @@ impl<F: Frontend> Shared<F> {
 
     /// Returns what the core has last concluded about the health of this member and its peers.
     #[doc(hidden)]
-    pub fn verdicts(&self) -> Verdicts {
-        if !self.has_verdicts.load(Ordering::Acquire) {
-            return Verdicts::default();
-        }
+    pub fn verdicts(&self) -> Arc<Verdicts> {
         lock(&self.verdicts).clone()
+    }
+
+    /// Like `verdicts`, but takes no lock and returns `None` while nothing is wrong.
+    #[doc(hidden)]
+    pub fn adverse_verdicts(&self) -> Option<Arc<Verdicts>> {
+        self.has_verdicts.load(Ordering::Acquire).then(|| self.verdicts())
     }
 
     pub(super) fn set_verdicts(&self, verdicts: Verdicts) {
         let has_verdicts = verdicts != Verdicts::default();
-        *lock(&self.verdicts) = verdicts;
+        *lock(&self.verdicts) = Arc::new(verdicts);
         self.has_verdicts.store(has_verdicts, Ordering::Release);
-    }
-
-    /// Returns whether the WAL has been waiting for its disk for over a second.
-    #[doc(hidden)]
-    pub fn is_wal_stalled(&self) -> bool {
-        self.disk_stalls.stalled_since(DiskFile::Wal).is_some()
-    }
-
-    /// Returns for at least how long an operation on the disk of `file` has been stalled, if one is.
-    #[doc(hidden)]
-    pub fn disk_stalled_for(&self, file: DiskFile) -> Option<Duration> {
-        self.disk_stalls.stalled_for(file, self.io.clock.now())
     }
 
     /// Returns whether the member has begun to stop.

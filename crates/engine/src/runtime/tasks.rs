@@ -19,7 +19,7 @@ mod apply_threads;
 mod core_task;
 
 use super::clean_shutdown::{CleanShutdownFile, Position};
-use super::disk_stalls::DiskFile;
+use super::history_file::DiskFile;
 use super::mailbox::Mailbox;
 use super::outdated_copy::OutdatedFile;
 use super::peers::Streams;
@@ -40,6 +40,7 @@ use crate::workers::store::{LentTransfer, StoreJob, StoreStep, StoreWorker};
 use apply_threads::IdleThreads;
 use futures_util::future::select_all;
 use quorate_raft::Note;
+use quorate_storage::io::operations::Operations;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -122,6 +123,7 @@ pub fn spawn<F: Frontend>(
         shared: shared.clone(),
         streams: streams.clone(),
         store: Arc::default(),
+        store_operations: state.applier.store().operations(),
         is_save_urgent: Arc::default(),
         idle_threads: Arc::default(),
     };
@@ -139,26 +141,10 @@ pub fn spawn<F: Frontend>(
         TaskKind::Shared,
         Box::pin(catch_up::run(shared.clone())),
     ));
-    let stalls = Box::pin(report_disk_stalls(shared.clone()));
-    tasks.push(spawner.spawn("disk-stalls", TaskKind::Shared, stalls));
 
     let watchdog = Box::pin(stop_if_a_task_ends(router, tasks.clone()));
     tasks.push(spawner.spawn("watchdog", TaskKind::Shared, watchdog));
     Running { shared, tasks, streams, log_ends, marker: None, outdated: None, _lock: lock }
-}
-
-async fn report_disk_stalls<F: Frontend>(shared: Arc<Shared<F>>) {
-    let clock = &*shared.io.clock;
-    loop {
-        biased_select! {
-            () = shared.stopping() => return,
-            () = clock.sleep_until(clock.now() + shared.disk_stalls.time_to_next_check()) => {},
-        }
-
-        for file in shared.disk_stalls.check(clock.now()) {
-            F::observe(&shared, Observation::DiskStalled(file));
-        }
-    }
 }
 
 /// Stops the member if one of `tasks` ends before it does, or has got no thread.
@@ -197,6 +183,7 @@ struct Router<F: Frontend> {
     shared: Arc<Shared<F>>,
     streams: Arc<Streams<F>>,
     store: Arc<Mailbox<StoreJob>>,
+    store_operations: Arc<Operations>,
     is_save_urgent: Arc<AtomicBool>,
     idle_threads: Arc<IdleThreads>,
 }
@@ -207,6 +194,7 @@ impl<F: Frontend> Clone for Router<F> {
             shared: self.shared.clone(),
             streams: self.streams.clone(),
             store: self.store.clone(),
+            store_operations: self.store_operations.clone(),
             is_save_urgent: self.is_save_urgent.clone(),
             idle_threads: self.idle_threads.clone(),
         }
@@ -221,7 +209,8 @@ impl<F: Frontend> Router<F> {
     }
 
     async fn save_history(&self, beside: DiskFile) -> Result<(), StorageError> {
-        let _operation = self.shared.disk_stalls.begin(beside);
+        // The core itself sees how long its batches wait for the WAL.
+        let _operation = (beside == DiskFile::Store).then(|| self.store_operations.begin());
         self.streams.save_history(beside)?;
         wait_for_disk(&*self.shared.io.tasks).await;
         Ok(())
@@ -335,7 +324,7 @@ impl<F: Frontend> StoreTask<F> {
             self.worker.next(),
             Some(StoreStep::Job(StoreJob::Serve { .. } | StoreJob::Install(_)))
         );
-        let operation = (!is_transfer).then(|| shared.disk_stalls.begin(DiskFile::Store));
+        let operation = (!is_transfer).then(|| self.router.store_operations.begin());
         let effects = self.worker.step()?;
         wait_for_disk(&*shared.io.tasks).await;
         drop(operation);

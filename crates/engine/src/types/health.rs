@@ -1,23 +1,40 @@
 //! What can make a member slower than its peers, and what a member concludes from that.
 
-use super::NodeId;
-use std::collections::BTreeSet;
+use super::{GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A member's verdicts on itself and on its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdicts {
     /// What makes this member clearly slower than another.
     pub impairment: Option<Resource>,
-    /// The disk that keeps this member from following the cluster, or is about to.
+    /// The disks on which an operation has stalled, and the core's time at which it began.
+    pub stalled_since_ms: BTreeMap<Resource, u64>,
+    /// The disk that keeps this member from following the cluster, or is about to, unlike another voter's.
     pub blocking_disk: Option<Resource>,
+    /// The groups whose applying does not keep up with their commit index.
+    pub lagging: BTreeSet<GroupId>,
+    /// Whether the root group's writes have made no progress on this member for some time.
+    pub are_writes_stuck: bool,
+    /// The members that do not count towards the quorum, because they have not synced what they should.
+    /// This member can be among them.
+    pub unsynced: BTreeSet<NodeId>,
     /// The peers that are not heard, or do not hear this member.
     pub silent_peers: BTreeSet<NodeId>,
     /// The peers that have a hung disk.
     pub hung_peers: BTreeSet<NodeId>,
     pub impaired_peers: BTreeSet<NodeId>,
+    /// What the peers say that they cannot serve.
+    pub unserved: BTreeMap<NodeId, Unserved>,
     pub recurring: BTreeSet<Symptom>,
-    /// Whether the root group's writes have made no progress on this member for some time.
-    pub are_writes_stuck: bool,
+}
+
+/// The groups whose clients a member cannot serve by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unserved {
+    pub all: bool,
+    /// In ascending order.
+    pub groups: Vec<GroupId>,
 }
 
 /// Something that a healthy member seldom sees. A wait counts from its resource's threshold on.
@@ -32,6 +49,12 @@ impl Verdicts {
     /// Returns whether the peer can be given a replica.
     pub fn works(&self, peer: NodeId) -> bool {
         !self.silent_peers.contains(&peer) && !self.hung_peers.contains(&peer)
+    }
+
+    /// Returns whether the peer is heard, and can serve the group's clients if it has a replica.
+    pub fn serves(&self, peer: NodeId, group: GroupId) -> bool {
+        let fails = |it: &Unserved| it.all || it.groups.binary_search(&group).is_ok();
+        !self.silent_peers.contains(&peer) && !self.unserved.get(&peer).is_some_and(fails)
     }
 }
 

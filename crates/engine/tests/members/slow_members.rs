@@ -1,6 +1,7 @@
 //! One member is neither well nor down, and the cluster is as fast as its best majority.
 
 use super::*;
+use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::types::health::Resource;
 
 const FOREVER_US: u64 = u64::MAX;
@@ -221,25 +222,20 @@ fn a_member_that_has_lost_what_it_applied_early_gets_it_again() {
 }
 
 #[test]
-fn a_hung_follower_is_out_of_service_before_its_leader_stops_sending() {
-    let few_appends = Cluster::led(3, 1, |config| config.core.bounds.inflight_appends_max = 40);
-    let few_bytes = Cluster::led(3, 1, |config| config.core.bounds.inflight_bytes_max = 44 << 10);
+fn a_follower_with_a_hung_wal_is_out_of_service_and_protects_the_other_voters_from_removal() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let [hung, healthy] = cluster.others(leader)[..] else { unreachable!() };
+    cluster.run(6_000);
 
-    for (mut cluster, leader) in [few_appends, few_bytes] {
-        let follower = cluster.follower(ROOT);
-        let is_blocked_after = |cluster: &mut Cluster, writes| {
-            for _ in 0..writes {
-                cluster.write(follower, ROOT, "k", &"v".repeat(1 << 10)).unwrap();
-            }
-            cluster.run(4_000);
-            cluster.nodes[&follower].events.iter().any(|it| matches!(it, Event::Blocked(Some(_))))
-        };
+    hang_wal(&mut cluster, hung);
+    cluster.write(hung, ROOT, "k", "v").unwrap();
+    cluster.run(2_500);
+    assert!(cluster.nodes[&hung].events.iter().any(|it| matches!(it, Event::Blocked(Some(_)))));
+    assert_eq!(cluster.leader(ROOT), Some(leader));
 
-        hang_wal(&mut cluster, follower);
-        assert!(!is_blocked_after(&mut cluster, 20));
-        assert!(is_blocked_after(&mut cluster, 15));
-        assert_eq!(cluster.leader(ROOT), Some(leader));
-    }
+    let remove = |id| MembershipChange::Remove { id };
+    assert_eq!(cluster.reconfigure(leader, remove(healthy)).map(drop), Err(Error::Unhealthy));
+    cluster.reconfigure(leader, remove(hung)).unwrap();
 }
 
 #[test]

@@ -8,6 +8,7 @@ use super::inline;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
 use crate::io::File;
+use crate::io::operations::Operations;
 use crate::io::reread::{Source, is_medium_error};
 use crate::types::StorageError;
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Debug)]
 pub(super) struct Pager {
     pub file: Arc<dyn File>,
+    pub operations: Arc<Operations>,
     pub cache: Cache,
     pub counters: Arc<Counters>,
     pub shape: Shape,
@@ -119,7 +121,10 @@ impl Pager {
             && cold::read_cached(&*self.file, &mut buf, at.offset())?
         {
             true => Ok(()),
-            false => source.read_twice(&*self.file, &mut buf, at.offset()),
+            false => {
+                let _operation = self.operations.begin();
+                source.read_twice(&*self.file, &mut buf, at.offset())
+            }
         };
         let found = match read.map(|()| crc32fast::hash(&buf)) {
             Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),

@@ -335,6 +335,7 @@ impl Store {
         let file = Arc::new(RestorableFile::new(file));
         let pager = Pager {
             file: file.clone(),
+            operations: Arc::default(),
             cache: Cache::new(),
             counters: Arc::new(Counters::default()),
             shape,
@@ -392,6 +393,12 @@ impl Store {
     }
     pub(super) fn pin(&self) -> Arc<Pin> {
         self.0.epochs.current()
+    }
+
+    /// Returns the reads that wait for the store's disk. Whoever runs a checkpoint can add its steps.
+    #[doc(hidden)]
+    pub fn operations(&self) -> Arc<crate::io::operations::Operations> {
+        self.0.pager.operations.clone()
     }
 
     /// Returns the path of the store file.

@@ -6,6 +6,8 @@
 pub mod disk;
 #[cfg(any(test, feature = "inside"))]
 pub mod mem_disk;
+#[doc(hidden)]
+pub mod operations;
 pub mod os_disk;
 pub mod overlay;
 pub(crate) mod reread;

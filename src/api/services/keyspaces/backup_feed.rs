@@ -55,8 +55,7 @@ impl KeyspacesService<KeyspaceAccess> {
     /// Returns whether nothing keeps the local replica from applying what `leader` commits, so that
     /// an unchanged applied index means an idle keyspace.
     fn keeps_up(&self, group: GroupId, leader: NodeId) -> bool {
-        let hears_leader =
-            leader == self.node.member_id() || self.node.outage_towards(leader).is_none();
+        let hears_leader = leader == self.node.member_id() || self.node.is_heard(leader);
 
         !leader.is_none()
             && hears_leader

@@ -48,14 +48,14 @@ pub(in crate::api) struct Observer {
     /// The cluster's voting members. They are also the voters of each keyspace that is replicated
     /// on every member.
     voters: Members,
-    /// The members that this member is connected to, including itself.
+    /// The members that this member is connected to, including itself, if they count towards the quorum.
     reachable: Members,
 }
 
 impl Observer {
     pub fn of(node: &NodeHandle) -> Observer {
         let root = node.cluster_state();
-        let reachable = root.members.keys().copied().filter(|id| node.reaches(*id)).collect();
+        let reachable = root.members.keys().copied().filter(|id| node.can_rely_on(*id)).collect();
         let voters = root.voters().map(|member| member.id).collect();
         Observer { root, member: node.member_id(), voters, reachable }
     }

@@ -6,7 +6,9 @@
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
+use crate::api::errors;
 use crate::api::responses::step_stream::unfold;
+use crate::api::routing::detour::Detour;
 use crate::api::rpc_table::{Counters, KEEP_ALIVE};
 use crate::api::services::access::{KeyspaceAccess, MayLag, Read};
 use crate::api::services::common::header;
@@ -16,13 +18,14 @@ use crate::migration;
 use futures_util::{StreamExt, future, stream};
 use quorate_engine::io::{BoxFuture, biased_select};
 use quorate_etcd_api::proto::etcdserverpb as pb;
+use quorate_etcd_api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate_kv::auth::Need;
 use quorate_kv::mvcc::KeyspaceView;
-use quorate_kv::types::{ApiError, LeaseId};
+use quorate_kv::types::{ApiError, LeaseId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use tonic::codegen::BoxStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 /// Maximum number of requests in a batch. Further ones wait in the connection.
 const BATCH_MAX: usize = 65_536;
@@ -37,12 +40,19 @@ pub(super) fn responses(
     node: &KeyspaceAccess,
     options: Arc<AuthOptions>,
     counters: Arc<Counters>,
-    request: Request<Requests>,
+    mut request: Request<Requests>,
 ) -> BoxStream<pb::LeaseKeepAliveResponse> {
+    let detour = request.extensions_mut().remove();
     let headers = request.metadata().as_ref();
     let credentials = Credentials::of(headers, request.extensions());
     let state = KeepAlive {
-        renewer: Renewer { node: node.clone(), options, credentials, accepted: OnceLock::new() },
+        renewer: Renewer {
+            node: node.clone(),
+            options,
+            credentials,
+            accepted: OnceLock::new(),
+            detour,
+        },
         client: (!migration::is_follower(headers)).then(|| node.note_keep_alives()),
         leader_lost: leader_lost(node, headers),
         member_stops: node.stream_must_end(),
@@ -83,8 +93,8 @@ impl KeepAlive {
         // etcd fills in the header before it renews the lease.
         let header = Some(header(node, node.revision()));
         let Batch { leases, mut requests, .. } = std::mem::take(&mut inbox.batch);
-        let (ttls, error) = if leases.is_empty() {
-            (Vec::new(), Some(inbox.end.take()?.err()?))
+        let renewed = if leases.is_empty() {
+            Renewed::failure(inbox.end.take()?.err()?)
         } else {
             if self.client.is_some() {
                 node.note_client(node.now());
@@ -92,17 +102,15 @@ impl KeepAlive {
 
             // Without a leader the renewal could only time out, and the client needs that time to
             // renew its leases at another member.
-            let renewal = inbox.receive_during(node, Box::pin(self.renewer.renew(&leases)));
-            let outcome = biased_select! {
-                outcome = renewal => outcome,
-                () = &mut self.leader_lost => Err(ApiError::NoLeader),
-            };
-            match outcome {
-                Ok((ttls, refusal)) => (ttls, refusal.map(|(_, error)| error.into())),
-                Err(error) => (Vec::new(), Some(error.into())),
+            let renewal =
+                inbox.receive_during(node, Box::pin(self.renewer.renew_anywhere(&leases)));
+            biased_select! {
+                renewed = renewal => renewed,
+                () = &mut self.leader_lost => Renewed::failure(ApiError::NoLeader),
             }
         };
 
+        let (header, Renewed { ttls, error, .. }) = (renewed.header.or(header), renewed);
         if error.is_some() {
             inbox.batch = Batch::default();
             inbox.end = Some(Ok(()));
@@ -186,9 +194,98 @@ struct Renewer {
     credentials: Credentials,
     /// The login with which a renewal was first permitted. It outlasts its token.
     accepted: OnceLock<Login>,
+    /// `None` if the renewals stay here.
+    detour: Option<Detour>,
+}
+
+/// The outcome of a batch.
+#[derive(Default)]
+struct Renewed {
+    /// The TTLs of the leases before the first that has failed.
+    ttls: Vec<i64>,
+    error: Option<Status>,
+    /// The header, if another member has answered.
+    header: Option<pb::ResponseHeader>,
+}
+
+impl Renewed {
+    fn failure(error: impl Into<Status>) -> Renewed {
+        Renewed { error: Some(error.into()), ..Renewed::default() }
+    }
 }
 
 impl Renewer {
+    /// Renews the leases here, or at another member while this one cannot. A renewal may be repeated, so one
+    /// that already waits here does not have to fail first.
+    async fn renew_anywhere(&self, leases: &[LeaseId]) -> Renewed {
+        let Some(detour) = &self.detour else { return self.renew_here(leases).await };
+        if let Some(host) = detour.substitute()
+            && let Some(renewed) = Box::pin(self.renew_at(detour, host, leases)).await
+        {
+            return renewed;
+        }
+
+        let elsewhere = async {
+            loop {
+                let host = detour.until_needed().await;
+                if let Some(renewed) = Box::pin(self.renew_at(detour, host, leases)).await {
+                    return renewed;
+                }
+            }
+        };
+        biased_select! {
+            renewed = self.renew_here(leases) => renewed,
+            renewed = elsewhere => renewed,
+        }
+    }
+
+    async fn renew_here(&self, leases: &[LeaseId]) -> Renewed {
+        // A stream that has opened for another member has not waited for the users and roles of this one.
+        if !self.node.is_current()
+            && let Err(why) = self.node.wait_current().await
+        {
+            return Renewed::failure(errors::catching_up(&why));
+        }
+
+        match self.renew(leases).await {
+            Ok((ttls, refusal)) => {
+                Renewed { ttls, error: refusal.map(|(_, error)| error.into()), header: None }
+            }
+            Err(error) => Renewed::failure(error),
+        }
+    }
+
+    /// Returns `None` if `host` cannot serve after all.
+    async fn renew_at(&self, detour: &Detour, host: NodeId, leases: &[LeaseId]) -> Option<Renewed> {
+        let mut client = LeaseClient::new(detour.channel(host, self.accepted.get()));
+        let requests =
+            Vec::from_iter(leases.iter().map(|it| pb::LeaseKeepAliveRequest { id: it.0 }));
+        let mut renewed = Renewed::default();
+
+        let exchange = async {
+            let mut responses = client.lease_keep_alive(stream::iter(requests)).await?.into_inner();
+            while let Some(response) = responses.message().await? {
+                renewed.ttls.push(response.ttl);
+                renewed.header = response.header;
+            }
+            Ok::<_, Status>(())
+        };
+        let is_lost = async {
+            while self.node.is_served_by(detour.group(), host) {
+                detour.pause().await;
+            }
+        };
+        let error = biased_select! {
+            outcome = exchange => outcome.err(),
+            () = is_lost => return None,
+        };
+
+        let is_refused = error.as_ref().is_some_and(|it| it.code() != Code::Unavailable);
+        let is_complete = renewed.ttls.len() == leases.len();
+        (is_complete || is_refused)
+            .then(|| Renewed { error: error.filter(|_| is_refused), ..renewed })
+    }
+
     /// Renews the leases before the first that is refused, and returns their TTLs.
     async fn renew(&self, leases: &[LeaseId]) -> Result<(Vec<i64>, Refusal), ApiError> {
         let node = &self.node;

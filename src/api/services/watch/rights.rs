@@ -40,6 +40,10 @@ impl WatchRights {
         self.login = login.map(Login::lasting);
     }
 
+    pub fn login(&self) -> Option<Login> {
+        self.login.clone()
+    }
+
     /// Records a create request that is passed to the hub.
     pub fn add(&mut self, range: KeyRange) {
         self.requested.push_back(range);

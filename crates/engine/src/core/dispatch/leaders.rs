@@ -97,14 +97,16 @@ impl<M: StateMachine> Core<M> {
             return;
         }
 
-        if !self.disk.is_full() {
-            let running_ms = u64::from(self.facts.host.sync_ticks()) * self.facts.config.tick_ms;
-            self.health.on_sync_running(&self.facts, running_ms);
-        }
+        // A WAL that waits for space has not stalled.
+        let sync_ticks = if self.disk.is_full() { 0 } else { self.facts.host.sync_ticks() };
+        let running_ms = u64::from(sync_ticks) * self.facts.config.tick_ms;
+        self.health.on_running(&self.facts, Resource::Wal, running_ms);
 
         let awaits_writes = self.proposals.awaited_groups().any(|group| group == GroupId::ROOT);
         self.health.review_writes(&self.facts, awaits_writes, self.proposals.held_since_ms());
-        let changed = self.health.tick(&self.facts, &mut self.decisions);
+
+        let leaderless = self.leadership.outages.groups();
+        let changed = self.health.tick(&self.facts, leaderless, &mut self.decisions);
         self.carry_out();
 
         let Some(verdicts) = changed else { return };

@@ -11,7 +11,7 @@ use crate::core::proposals::Sending;
 use crate::extension::{ApplyHooks, CoreHooks};
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::version::ClusterVersion;
-use crate::types::{GroupId, Incarnation, Message, MessageBody, NodeId, Payload, Term};
+use crate::types::{GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId, Payload, Term};
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::probes::probe;
@@ -35,7 +35,10 @@ impl<M: StateMachine> Core<M> {
         let is_lost = self.leadership.candidacies.is_lost(from);
         let is_occasional = matches!(
             message,
-            NodeMessage::Candidacy(_) | NodeMessage::Extension(_) | NodeMessage::Health(_)
+            NodeMessage::Candidacy(_)
+                | NodeMessage::Extension(_)
+                | NodeMessage::Health(_)
+                | NodeMessage::Shortfall(_)
         );
         if !is_lost && !is_occasional {
             self.heard_from(from);
@@ -60,6 +63,7 @@ impl<M: StateMachine> Core<M> {
             // Leadership and quiescence.
             NodeMessage::Candidacy(candidacy) => self.on_candidacy(from, candidacy),
             NodeMessage::Health(report) => self.on_health_report(from, *report),
+            NodeMessage::Shortfall(shortfall) => self.health.on_shortfall(from, *shortfall),
             NodeMessage::LeaderChosen { group, member } => self.on_leader_chosen(group, member),
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
 
@@ -125,6 +129,11 @@ impl<M: StateMachine> Core<M> {
             && self.drop_duplicates(&mut message, sending)
             && self.admits_forwarded(&mut message)
             && self.disk_admits(&mut message);
+        if let Some(commit) = commit_out_of_reach(&message, is_admitted)
+            && self.groups.contains_key(&message.group)
+        {
+            self.health.progress.on_commit_announced(message.group, commit);
+        }
         if !is_admitted {
             return;
         }
@@ -369,4 +378,16 @@ impl<M: StateMachine> Core<M> {
 fn asserts_leadership(message: &Message) -> bool {
     use MessageBody::{Append, Heartbeat, Snapshot};
     matches!(message.body, Append { .. } | Heartbeat { .. } | Snapshot { .. })
+}
+
+/// Returns the leader's commit index in `message`, if the receiver's own cannot reach it by that message.
+fn commit_out_of_reach(message: &Message, is_admitted: bool) -> Option<LogIndex> {
+    match &message.body {
+        MessageBody::Append { prev_index, commit, entries, .. } => {
+            let last = entries.last().map_or(*prev_index, |entry| entry.index);
+            (*commit > last || !is_admitted).then_some(*commit)
+        }
+        MessageBody::Snapshot { meta } => Some(meta.index),
+        _ => None,
+    }
 }

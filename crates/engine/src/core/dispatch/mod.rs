@@ -191,6 +191,9 @@ impl<M: StateMachine> Core<M> {
             Action::SetLeaderPriority(priority) => self.set_priority(priority),
             Action::LimitWaitingWrites(bytes) => self.facts.config.waiting_bytes_max = bytes,
             Action::Delayed { by: Resource::Wal, ms } => self.health.on_synced(&self.facts, ms),
+            Action::Delayed { by: Resource::Store, ms } => {
+                self.health.on_running(&self.facts, Resource::Store, ms)
+            }
             Action::Delayed { by, ms } => self.health.on_delay(&self.facts, by, ms),
             Action::HandOver => self.hand_over(),
             Action::Stop => self.stop(),

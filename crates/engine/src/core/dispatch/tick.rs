@@ -182,6 +182,9 @@ impl<M: StateMachine> Core<M> {
 
     /// Runs the work that is due twice a second.
     fn scan(&mut self, awake: Vec<GroupId>) {
+        let states = awake.iter().filter_map(|group| Some(&self.groups.get(group)?.state));
+        self.health.progress.review(&self.facts, states);
+
         self.scan_disk();
         let expired = self.trimmer.take_expired(self.facts.now_ms);
         self.trim(expired);

@@ -33,7 +33,7 @@ pub fn has_hung(facts: &Facts, member: &HealthReport) -> bool {
     member.wal.worst_ms.max(member.store.worst_ms) >= hung_ms(facts)
 }
 
-fn hung_ms(facts: &Facts) -> u64 {
+pub fn hung_ms(facts: &Facts) -> u64 {
     2 * facts.election_ms()
 }
 

@@ -1,11 +1,14 @@
-//! Finds out whether this member is *impaired*: clearly slower than another one.
+//! Judges whether this member can serve its clients, whether it counts towards the quorum, and whether it
+//! is *impaired*: clearly slower than another one.
 //!
 //! Each member records how long it waits for the CPU, its two disks and its links, and reports that to
-//! its peers on every tick. The verdict is a comparison, so members that are equally slow are not
-//! impaired. It is only a hint about who should lead and serve, on which no safety depends.
+//! its peers on every tick. Impairment is a comparison, so members that are equally slow are not
+//! impaired. The verdicts are only hints about who should lead and serve, on which no safety depends.
 
 mod comparison;
 mod peer;
+mod progress;
+mod stalls;
 mod symptoms;
 #[cfg(test)]
 mod tests;
@@ -14,14 +17,16 @@ mod window;
 use super::decision::Decisions;
 use super::events::Event;
 use super::facts::Facts;
-use crate::multiraft::wire::{HealthReport, NodeMessage};
-use crate::types::health::{Resource, Symptom, Verdicts};
+use crate::multiraft::wire::{HealthReport, NodeMessage, Shortfall};
+use crate::types::health::{Resource, Symptom, Unserved, Verdicts};
 use crate::types::version::ClusterVersion;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId};
 use comparison::{hung_disk, slower_by, waits_longer};
 use peer::{Peer, SILENT_MS};
+use progress::Progress;
 use quorate_raft::quorum;
-use std::collections::BTreeMap;
+use stalls::Stalls;
+use std::collections::{BTreeMap, BTreeSet};
 use symptoms::Symptoms;
 use window::Window;
 
@@ -36,14 +41,16 @@ const TAKEOVER_ELECTIONS: u64 = 12;
 const BLOCKING_PERCENT: u64 = 75;
 /// Writes are stuck if none has advanced for this many election timeouts. A change of leader takes less.
 const STUCK_ELECTIONS: u64 = 3;
+/// A member that cannot serve more groups than this tells its peers that it serves none.
+const UNSERVED_GROUPS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct Health {
     cpu: Window,
     store: Window,
     wal: Window,
-    /// For how long the WAL's sync had been running at the latest tick, counted in ticks.
-    running_sync_ms: u64,
+    stalls: Stalls,
+    pub progress: Progress,
     peers: BTreeMap<NodeId, Peer>,
     impairment: Option<Impairment>,
     /// The recent causes of the impairment, and when each was last confirmed. The operator is told the most
@@ -161,15 +168,15 @@ impl Health {
         }
     }
 
-    /// Call this on each tick, because the driver reports a sync only once it has ended.
-    pub fn on_sync_running(&mut self, facts: &Facts, ms: u64) {
-        self.running_sync_ms = ms;
-        self.on_delay(facts, Resource::Wal, ms);
+    /// Call this before each tick, with the time for which the disk's oldest operation has been running.
+    pub fn on_running(&mut self, facts: &Facts, disk: Resource, ms: u64) {
+        self.stalls.on_running(disk, ms);
+        self.on_delay(facts, disk, ms);
     }
 
     /// Time without ticks is not the disk's fault, because the whole process has stood still.
     pub fn on_synced(&mut self, facts: &Facts, ms: u64) {
-        let ticked_ms = self.running_sync_ms + 2 * facts.config.tick_ms;
+        let ticked_ms = self.stalls.running_ms(Resource::Wal) + 2 * facts.config.tick_ms;
         self.on_delay(facts, Resource::Wal, ms.min(ticked_ms));
     }
 
@@ -183,6 +190,12 @@ impl Health {
         let late_ms = peer.on_report(facts, report);
         if late_ms >= facts.config.scaled_ms(Resource::Links.threshold_ms()) {
             self.symptoms.record(facts, Symptom::LateMessage(from));
+        }
+    }
+
+    pub fn on_shortfall(&mut self, from: NodeId, shortfall: Shortfall) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.next_shortfall = shortfall;
         }
     }
 
@@ -203,23 +216,23 @@ impl Health {
     }
 
     /// Reports to the peers, and reviews the verdicts. Returns them if they have changed.
-    pub fn tick(&mut self, facts: &Facts, out: &mut Decisions) -> Option<Verdicts> {
+    pub fn tick(
+        &mut self,
+        facts: &Facts,
+        leaderless: impl Iterator<Item = GroupId>,
+        out: &mut Decisions,
+    ) -> Option<Verdicts> {
+        for disk in self.stalls.tick(facts) {
+            out.report(Event::DiskStalled(disk));
+        }
+
         // Until then, a peer may be silent only because its release is too old.
-        if facts.cluster.version < ClusterVersion::V5 {
-            return None;
+        if facts.cluster.version >= ClusterVersion::V5 {
+            self.follow_membership(facts);
+            self.report(facts, self.shortfall(facts, leaderless), out);
+            self.review_impairment(facts);
+            self.review_blocking_disk(facts);
         }
-        self.follow_membership(facts);
-
-        let own = self.own_report(facts);
-        for (&id, peer) in &mut self.peers {
-            peer.compare(facts, &own);
-            let (inbound, echo_ms) = (peer.inbound(facts), peer.echo_ms(facts));
-            let report = HealthReport { inbound, echo_ms, ..own.clone() };
-            out.send(id, NodeMessage::Health(Box::new(report)));
-        }
-
-        self.review_impairment(facts);
-        self.review_blocking_disk(facts);
 
         let verdicts = self.verdicts(facts);
         if verdicts == facts.verdicts {
@@ -235,6 +248,42 @@ impl Health {
         Some(verdicts)
     }
 
+    /// Compares this member with each peer, and tells that peer how it is.
+    fn report(&mut self, facts: &Facts, shortfall: Shortfall, out: &mut Decisions) {
+        let own = self.own_report(facts);
+        for (&id, peer) in &mut self.peers {
+            peer.compare(facts, &own);
+            if shortfall != Shortfall::default() {
+                out.send_if_supported(facts, id, NodeMessage::Shortfall(shortfall.clone().into()));
+            }
+
+            let (inbound, echo_ms) = (peer.inbound(facts), peer.echo_ms(facts));
+            let report = HealthReport { inbound, echo_ms, ..own.clone() };
+            out.send(id, NodeMessage::Health(Box::new(report)));
+        }
+    }
+
+    fn shortfall(&self, facts: &Facts, leaderless: impl Iterator<Item = GroupId>) -> Shortfall {
+        let root_leader = facts.replica(GroupId::ROOT).leader();
+        let is_cut_off =
+            root_leader.is_none() || facts.verdicts.silent_peers.contains(&root_leader);
+        let groups = self.progress.lagging().chain(leaderless);
+        let groups = is_cut_off.then_some(GroupId::ROOT).into_iter().chain(groups);
+        let groups = BTreeSet::from_iter(groups.take(UNSERVED_GROUPS_MAX));
+
+        let has_bad_disk = self.blocked.is_some() || self.stalls.hung().next().is_some();
+        let unserved = match has_bad_disk || groups.len() == UNSERVED_GROUPS_MAX {
+            true => Unserved { all: true, groups: Vec::new() },
+            false => Unserved { all: false, groups: Vec::from_iter(groups) },
+        };
+        Shortfall { unserved, is_unsynced: self.is_unsynced() }
+    }
+
+    /// A WAL that hangs before anything is committed shows no lag.
+    fn is_unsynced(&self) -> bool {
+        self.progress.is_sync_late() || self.stalls.hung().any(|disk| disk == Resource::Wal)
+    }
+
     fn verdicts(&mut self, facts: &Facts) -> Verdicts {
         let stuck_ms = STUCK_ELECTIONS * facts.election_ms();
         let mut waits_since_ms = self.waiting.iter().map(|(_, ms)| ms).chain(&self.held_since_ms);
@@ -242,6 +291,9 @@ impl Health {
             are_writes_stuck: waits_since_ms.any(|since_ms| facts.now_ms >= since_ms + stuck_ms),
             impairment: self.causes.keys().next().copied(),
             blocking_disk: self.blocked.map(|(disk, _)| disk),
+            stalled_since_ms: self.stalls.since_ms().clone(),
+            lagging: self.progress.lagging().collect(),
+            unsynced: self.is_unsynced().then_some(facts.node()).into_iter().collect(),
             ..Verdicts::default()
         };
 
@@ -252,9 +304,20 @@ impl Health {
                     self.symptoms.record(facts, Symptom::LateMessage(id));
                 }
             }
-            let Some(report) = peer.current_report(facts) else { continue };
-            if hung_disk(facts, report).is_some() {
+            let Some(report) = peer.current_report(facts) else {
+                verdicts.unserved.insert(id, Unserved { all: true, groups: Vec::new() });
+                continue;
+            };
+
+            let hung = hung_disk(facts, report);
+            if hung.is_some() {
                 verdicts.hung_peers.insert(id);
+            }
+            if peer.shortfall.is_unsynced || hung == Some(Resource::Wal) {
+                verdicts.unsynced.insert(id);
+            }
+            if peer.shortfall.unserved != Unserved::default() {
+                verdicts.unserved.insert(id, peer.shortfall.unserved.clone());
             }
             if report.is_impaired {
                 verdicts.impaired_peers.insert(id);
@@ -288,17 +351,21 @@ impl Health {
         }
     }
 
-    /// Only a disk that is worse than another member's counts. Otherwise the load is too high for all.
+    /// Only a disk that is worse than another voter's counts. Otherwise the load is too high for all.
     fn review_blocking_disk(&mut self, facts: &Facts) {
-        let hung = self.hung_disk(facts).filter(|(_, working)| !working.is_empty());
-        let hung = hung.map(|(disk, _)| disk);
-        let slow = self.impairment().filter(|it| it.is_disk());
+        let own = self.own_waits(facts);
+        let is_worse = |disk: &Resource| {
+            let voters = facts.cluster.voters().filter_map(|voter| self.peers.get(&voter.id));
+            let mut reports = voters.filter_map(|peer| peer.current_report(facts));
+            reports.any(|it| waits_longer(facts, *disk, &own, it) && hung_disk(facts, it).is_none())
+        };
 
-        let is_nearly_full = || facts.disk_backlog_percent() >= BLOCKING_PERCENT;
-        let is_stuck = hung == Some(Resource::Wal) && facts.host.withholds_entries();
-        match hung.or(slow) {
-            Some(disk) if is_nearly_full() || is_stuck => self.blocked = Some((disk, facts.now_ms)),
-            _ => {
+        let is_nearly_full = |_: &Resource| facts.disk_backlog_percent() >= BLOCKING_PERCENT;
+        let slow = self.impairment().filter(|it| it.is_disk()).filter(is_nearly_full);
+        let blocking = self.stalls.hung().chain(slow).find(is_worse);
+        match blocking {
+            Some(disk) => self.blocked = Some((disk, facts.now_ms)),
+            None => {
                 _ = self.blocked.take_if(|(_, at_ms)| facts.now_ms >= *at_ms + facts.election_ms())
             }
         }

@@ -6,7 +6,7 @@
 use super::comparison::{has_hung, slower_by};
 use super::window::Window;
 use crate::core::facts::Facts;
-use crate::multiraft::wire::{Delays, HealthReport};
+use crate::multiraft::wire::{Delays, HealthReport, Shortfall};
 use crate::types::NodeId;
 use crate::types::health::Resource;
 
@@ -19,6 +19,10 @@ const PROBATION_ELECTIONS: u64 = 2;
 #[derive(Debug)]
 pub struct Peer {
     report: Option<HealthReport>,
+    /// What came with the latest report.
+    pub shortfall: Shortfall,
+    /// What has come for the next report.
+    pub next_shortfall: Shortfall,
     /// When the latest report arrived, or since when one is expected.
     heard_ms: u64,
     /// Since when the reports have arrived without a silence.
@@ -34,6 +38,8 @@ impl Peer {
     pub fn new(now_ms: u64) -> Peer {
         Peer {
             report: None,
+            shortfall: Shortfall::default(),
+            next_shortfall: Shortfall::default(),
             heard_ms: now_ms,
             steady_since_ms: now_ms,
             running_since_ms: now_ms,
@@ -58,6 +64,7 @@ impl Peer {
 
         self.heard_ms = facts.now_ms;
         self.report = Some(report);
+        self.shortfall = std::mem::take(&mut self.next_shortfall);
         late_ms
     }
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::core::testing::{MEMBERS, facts};
+use crate::core::testing::{MEMBERS, cluster_mut, facts};
 use crate::multiraft::wire::Delays;
 use crate::types::{Message, MessageBody, Term};
 use quorate_raft::Input;
@@ -25,12 +25,17 @@ impl Member {
     fn run(&mut self, ms: u64, wait: (Resource, u64), reports: &[(NodeId, HealthReport)]) {
         for _ in 0..ms / self.facts.config.tick_ms {
             self.facts.now_ms += self.facts.config.tick_ms;
-            self.health.on_delay(&self.facts, wait.0, wait.1);
+            match wait {
+                (disk, ms) if disk.is_disk() => self.health.on_running(&self.facts, disk, ms),
+                (resource, ms) => self.health.on_delay(&self.facts, resource, ms),
+            }
             for (from, report) in reports {
                 let report = HealthReport { sent_ms: self.facts.now_ms, ..report.clone() };
                 self.health.on_report(&self.facts, *from, report);
             }
-            if let Some(verdicts) = self.health.tick(&self.facts, &mut Decisions::default()) {
+
+            let out = &mut Decisions::default();
+            if let Some(verdicts) = self.health.tick(&self.facts, std::iter::empty(), out) {
                 self.facts.verdicts = verdicts;
             }
         }
@@ -99,7 +104,8 @@ fn writes_that_the_leader_holds_back_count_as_stuck() {
     let mut is_stuck_after = |ms| {
         member.facts.now_ms += ms;
         member.health.review_writes(&member.facts, true, None);
-        let verdicts = member.health.tick(&member.facts, &mut Decisions::default());
+        let verdicts =
+            member.health.tick(&member.facts, std::iter::empty(), &mut Decisions::default());
         verdicts.is_some_and(|it| it.are_writes_stuck)
     };
     assert!(!is_stuck_after(100));
@@ -132,7 +138,7 @@ fn a_member_whose_disk_has_just_hung_is_not_faster() {
 fn a_pause_of_the_process_during_a_sync_is_no_hung_disk() {
     for (ticked_ms, is_hung) in [(100, false), (2_900, true)] {
         let Member { mut health, facts } = Member::new();
-        health.on_sync_running(&facts, ticked_ms);
+        health.on_running(&facts, Resource::Wal, ticked_ms);
         health.on_synced(&facts, 3_000);
         assert_eq!(comparison::has_hung(&facts, &health.own_waits(&facts)), is_hung);
     }
@@ -202,22 +208,67 @@ fn a_starved_member_is_better_than_one_whose_disk_hangs() {
 }
 
 #[test]
-fn a_bad_disk_blocks_its_member_only_once_memory_runs_short_and_another_is_better() {
-    for (peers_ms, expected) in [(0, Some(Resource::Store)), (5_000, None)] {
+fn a_slow_disk_blocks_its_member_only_once_memory_runs_short_and_another_voter_is_better() {
+    for (peers_ms, are_learners, expected) in
+        [(0, false, Some(Resource::Store)), (900, false, None), (0, true, None)]
+    {
         let report = HealthReport { store: waits(peers_ms), ..HealthReport::default() };
         let reports = [(TWO, report.clone()), (THREE, report)];
         let mut member = Member::new();
-        member.run(5_000, (Resource::Store, 5_000), &reports);
+        for peer in [TWO, THREE] {
+            cluster_mut(&mut member.facts).members.get_mut(&peer).unwrap().is_learner =
+                are_learners;
+        }
+        member.run(5_000, (Resource::Store, 900), &reports);
         assert_eq!(member.facts.verdicts.blocking_disk, None);
 
         member.facts.pressure.unsaved_bytes = member.facts.config.tail_bytes / 2 * 3;
-        member.run(100, (Resource::Store, 5_000), &reports);
+        member.run(100, (Resource::Store, 900), &reports);
         assert_eq!(member.facts.verdicts.blocking_disk, expected);
 
         member.facts.pressure.unsaved_bytes = 0;
-        member.run(1_000, NO_WAIT, &reports);
+        member.run(1_000, (Resource::Store, 0), &reports);
         assert_eq!(member.facts.verdicts.blocking_disk, None);
     }
+}
+
+#[test]
+fn a_hung_disk_blocks_its_member_and_only_a_hung_wal_takes_it_out_of_the_quorum() {
+    for (disk, is_unsynced) in [(Resource::Store, false), (Resource::Wal, true)] {
+        let reports = [healthy(TWO), healthy(THREE)];
+        let mut member = Member::new();
+        member.run(2_000, (disk, 2_000), &reports);
+
+        let verdicts = &member.facts.verdicts;
+        assert_eq!(verdicts.blocking_disk, Some(disk));
+        assert_eq!(verdicts.unsynced.contains(&MEMBERS[0]), is_unsynced);
+        assert!(verdicts.stalled_since_ms.contains_key(&disk));
+
+        member.run(2_000, (disk, 0), &reports);
+        let verdicts = &member.facts.verdicts;
+        assert_eq!(verdicts.blocking_disk, None);
+        assert!(verdicts.unsynced.is_empty() && verdicts.stalled_since_ms.is_empty());
+    }
+}
+
+#[test]
+fn a_peer_serves_unless_its_latest_report_came_with_a_shortfall() {
+    let mut member = Member::new();
+    let serves = |member: &Member| {
+        [GroupId::ROOT, GroupId(7)].map(|group| member.facts.verdicts.serves(TWO, group))
+    };
+    member.run(100, NO_WAIT, &[]);
+    assert_eq!(serves(&member), [false, false]);
+
+    let unserved = Unserved { all: false, groups: vec![GroupId(7)] };
+    member.health.on_shortfall(TWO, Shortfall { unserved, is_unsynced: true });
+    member.run(100, NO_WAIT, &[healthy(TWO)]);
+    assert_eq!(serves(&member), [true, false]);
+    assert!(member.facts.verdicts.unsynced.contains(&TWO));
+
+    member.run(100, NO_WAIT, &[healthy(TWO)]);
+    assert_eq!(serves(&member), [true, true]);
+    assert!(member.facts.verdicts.unsynced.is_empty());
 }
 
 #[test]

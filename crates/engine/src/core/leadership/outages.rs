@@ -30,6 +30,11 @@ impl Outages {
         self.0.remove(&group);
     }
 
+    /// Returns the groups that had no leader at their last tick.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.0.keys().copied()
+    }
+
     /// Reports a group that has been without a leader for too long. Called on every tick.
     pub fn tick(&mut self, facts: &Facts, group: &GroupState, out: &mut Decisions) {
         if group.has_leader() {

@@ -196,7 +196,7 @@ impl Membership {
         id: RequestId,
         change: MembershipChange,
     ) -> Result<RootChange, Error> {
-        let health = health(facts);
+        let health = health(facts, &change);
         let mut change = check_change(&facts.cluster, change, &health)?;
         if health.strict {
             self.check_replicas(facts, &change, &health)?;
@@ -216,7 +216,7 @@ impl Membership {
         Ok(change)
     }
 
-    /// Refuses to give a vote to a wrong replica, or to take the majority from the right ones.
+    /// Refuses to give a vote to a wrong or unsynced replica, or to take the majority from the right ones.
     fn check_replicas(
         &self,
         facts: &Facts,
@@ -225,7 +225,8 @@ impl Membership {
     ) -> Result<(), Error> {
         let differs =
             |id: &NodeId| self.differs_until_ms.get(id).is_some_and(|at_ms| facts.now_ms < *at_ms);
-        if matches!(change, RootChange::Promote(id) if differs(id)) {
+        let is_unsynced = |id: &NodeId| facts.verdicts.unsynced.contains(id);
+        if matches!(change, RootChange::Promote(id) if differs(id) || is_unsynced(id)) {
             return Err(Error::LearnerNotReady);
         }
 
@@ -352,7 +353,7 @@ fn groups_survive(facts: &Facts, removed: &BTreeSet<NodeId>, health: &Health) ->
     healthy > staying.len() / 2 && !is_blocked
 }
 
-fn health(facts: &Facts) -> Health {
+fn health(facts: &Facts, change: &MembershipChange) -> Health {
     let mut up = BTreeSet::from([facts.node()]);
     let mut connected = up.clone();
     for &peer in facts.cluster.members.keys() {
@@ -361,6 +362,13 @@ fn health(facts: &Facts) -> Health {
         if facts.now_ms >= since_ms + facts.config.healthy_ms {
             connected.insert(peer);
         }
+    }
+
+    // To the quorum, a member that syncs nothing is as good as down. A new learner, which may be meant to
+    // replace it, leaves the quorum alone.
+    if !matches!(change, MembershipChange::Add { learner: true, .. }) {
+        up.retain(|id| !facts.verdicts.unsynced.contains(id));
+        connected.retain(|id| up.contains(id));
     }
 
     let status = facts.status(GroupId::ROOT).unwrap_or_default();

@@ -28,6 +28,8 @@ pub struct RaftStatus {
     pub commit: AtomicU64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: AtomicU64,
+    /// When the group last lost its leader, as a `Mono`.
+    pub leader_lost_at: AtomicU64,
     /// Whether this member is the group's leader and only replica. If so, the member's published
     /// state includes every acknowledged write, and linearizable reads need no read index.
     pub alone: AtomicBool,
@@ -43,6 +45,7 @@ impl RaftStatus {
             leader: copy(&self.leader),
             commit: copy(&self.commit),
             leader_changes: copy(&self.leader_changes),
+            leader_lost_at: copy(&self.leader_lost_at),
             alone: self.alone.load(Ordering::Relaxed).into(),
         }
     }

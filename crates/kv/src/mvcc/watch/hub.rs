@@ -352,7 +352,17 @@ impl Hub {
 
     /// Creates a watcher and queues `Created`, or queues `Refused`. A watcher whose start revision
     /// is compacted is created, and then canceled by the next `catch_up`.
-    pub fn create(&mut self, stream_id: StreamId, mut request: CreateRequest) {
+    pub fn create(&mut self, stream_id: StreamId, request: CreateRequest) {
+        self.add_watcher(stream_id, request, false);
+    }
+
+    /// Like `create`, for a watcher that another member has served up to its start revision. It gets
+    /// progress notifications without waiting for that revision.
+    pub fn resume(&mut self, stream_id: StreamId, request: CreateRequest) {
+        self.add_watcher(stream_id, request, true);
+    }
+
+    fn add_watcher(&mut self, stream_id: StreamId, mut request: CreateRequest, is_resumed: bool) {
         let revision = self.revision;
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         if request.range.key.is_empty() {
@@ -401,6 +411,9 @@ impl Hub {
         self.next_watcher += 1;
         stream.watchers.insert(watch_id, key);
         let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+        if is_resumed {
+            request.start_revision = next - 1;
+        }
 
         let watcher = Watcher {
             stream: stream_id,
@@ -420,7 +433,7 @@ impl Hub {
             stream.lagging.insert((next, key));
         }
         if watcher.request.start_revision > revision {
-            stream.early.insert((next, key));
+            stream.early.insert((watcher.request.start_revision, key));
         }
         if watcher.request.progress_notify {
             self.progress.insert((watcher.due_ms, key));

@@ -36,6 +36,7 @@
 //! key.
 
 mod catch_up;
+mod handover;
 mod hub;
 mod index;
 mod large;
@@ -45,6 +46,8 @@ mod pass;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use handover::StreamState;
 pub use hub::{Hub, HubCounts};
 #[doc(hidden)]
 pub use large::LargeRevision;

@@ -7,7 +7,7 @@ use crate::io::Mono;
 use crate::multiraft::wire::NodeMessage;
 use crate::repair::{RepairAction, RepairMessage, WalPosition};
 use crate::runtime::Frontend;
-use crate::runtime::disk_stalls::DiskFile;
+use crate::runtime::history_file::DiskFile;
 use crate::runtime::history_file::HistoryFiles;
 use crate::runtime::shared::{ExitReason, Shared, lock};
 use crate::transport::{Refusal, RefusedBy};

@@ -7,7 +7,6 @@ use crate::effects::effect::Effect;
 use crate::io::Mono;
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
-use crate::runtime::disk_stalls::DiskFile;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
@@ -25,7 +24,7 @@ pub(super) struct Driver<F: Frontend> {
     inbox: Vec<Action<F::Machine>>,
     /// One iteration's frames for one peer.
     frames: Vec<NodeMessage>,
-    /// The store's operation that the last tick has seen, and how many earlier ticks had seen it.
+    /// The store's oldest operation that the last tick has seen, and how many earlier ticks had seen it.
     store_operation: Option<(u64, u64)>,
     /// Why the core has decided to stop, and until when the WAL may finish its jobs before that.
     stop: Option<(StopReason, Mono)>,
@@ -93,7 +92,8 @@ impl<F: Frontend> Driver<F> {
         }
 
         let overslept_ms = threads.overslept_ms.swap(0, Ordering::Relaxed);
-        let store_ms = self.count_store_ticks(shared) * self.core.config().tick_ms;
+        let oldest = threads.router.store_operations.oldest();
+        let store_ms = self.count_store_ticks(oldest) * self.core.config().tick_ms;
         self.core.handle(Action::Delayed { by: Resource::Cpu, ms: overslept_ms });
         self.core.handle(Action::Delayed { by: Resource::Store, ms: store_ms });
 
@@ -102,8 +102,7 @@ impl<F: Frontend> Driver<F> {
 
     /// Returns for how many whole ticks the store's operation has been running. Unlike its age, that
     /// leaves out a pause of the whole process.
-    fn count_store_ticks(&mut self, shared: &Shared<F>) -> u64 {
-        let running = shared.disk_stalls.running(DiskFile::Store);
+    fn count_store_ticks(&mut self, running: Option<u64>) -> u64 {
         self.store_operation = match self.store_operation {
             Some((seen, ticks)) if running == Some(seen) => Some((seen, ticks + 1)),
             _ => running.map(|operation| (operation, 0)),
@@ -186,7 +185,7 @@ impl<F: Frontend> Driver<F> {
     ) {
         shared.update_statuses(roles.iter().map(|soft| (soft.group, soft)), |shown, soft| {
             if soft.leader.is_none() && shown.leader.load(Ordering::Relaxed) != 0 {
-                shared.leader_lost_at.store(shared.io.clock.now().0, Ordering::Release);
+                shown.leader_lost_at.store(shared.io.clock.now().0, Ordering::Release);
             }
             let before = shown.leader.swap(soft.leader.0, Ordering::AcqRel);
             // As in etcd, the loss of a leader does not count, or an election would count twice.

@@ -3,7 +3,7 @@
 use crate::effects::action::{Action, StopReason};
 use crate::effects::effect::Effect;
 use crate::io::tasks::wait_for_disk;
-use crate::runtime::disk_stalls::DiskFile;
+use crate::runtime::history_file::DiskFile;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::tasks::Router;
 use crate::runtime::{Frontend, Observation};
@@ -179,10 +179,8 @@ impl Wal {
         let began = shared.io.clock.now();
         let bytes_before = self.worker.wal.appended_bytes();
 
-        let operation = shared.disk_stalls.begin(DiskFile::Wal);
         results.extend(self.worker.step()?);
         wait_for_disk(&*shared.io.tasks).await;
-        drop(operation);
 
         let took = shared.io.clock.now() - began;
         if is_write {
@@ -202,7 +200,6 @@ impl Wal {
     async fn maintain<F: Frontend>(&mut self, shared: &Shared<F>) -> Result<(), StorageError> {
         self.upkeep_steps -= 1;
 
-        let _operation = shared.disk_stalls.begin(DiskFile::Wal);
         if let Maintenance::NoRoom(error) = self.worker.maintain()? {
             tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
         }

@@ -1,20 +1,19 @@
-//! Tests that a member without a quorum sends etcd's Go client elsewhere, and still gives a clear error.
+//! Tests that a member without a quorum sends etcd's Go client elsewhere, at no cost to one that has no other
+//! endpoint.
 
+use super::{GO, Watch, in_time, with, write};
 use crate::diagnostics::verdict::enable_auth;
 use crate::harness::{Cluster, channel, http_get, quorate, runtime};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate_test_support::process::Signal;
 use quorate_test_support::wait;
 use std::time::Duration;
-use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status};
 
 const NOT_PROCESSED: &str = "there is no connection available";
 
 fn from_go<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
-    request
+    with(&[GO], message)
 }
 
 fn put(value: &'static str) -> pb::PutRequest {
@@ -70,17 +69,18 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
         let mut kv = pb::kv_client::KvClient::new(channel(&address));
         kv.put(from_go(put("before"))).await.expect("a put");
 
-        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-        let create = pb::watch_request::RequestUnion::CreateRequest(create);
-        let requests = tokio_stream::once(pb::WatchRequest { request_union: Some(create) });
-        let mut watches = pb::watch_client::WatchClient::new(channel(&address));
-        let watch = watches.watch(from_go(requests.chain(tokio_stream::pending()))).await;
-        let mut watch = watch.expect("a stream").into_inner();
-        assert!(watch.message().await.expect("goes on").expect("goes on").created);
+        let mut watch = Watch::open(&cluster.members[0], &[GO]).await;
+        let id = watch.create("quiet").await;
+        let revision = write(&cluster.members[0], &[], "other").await;
 
         // To this member, frozen peers look like a cut in the network.
         signal_peers(Signal::STOP);
-        let ended = watch.message().await.expect_err("the watch is sent away");
+        let progress = watch.next().await.expect("the client learns where to resume");
+        assert_eq!(
+            (progress.watch_id, progress.header.map(|it| it.revision)),
+            (id, Some(revision))
+        );
+        let ended = watch.next().await.expect_err("the watch is sent away");
         assert_eq!(ended.code(), Code::Unavailable);
         assert!(ended.message().contains("out of service"), "{ended}");
 
@@ -96,15 +96,76 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
 
         let (outcome, attempts) = put_patiently(&address, "timed out").await;
         assert_eq!(outcome.expect_err("no quorum").message(), "etcdserver: request timed out");
-        assert!(attempts > 24, "only {attempts} attempts: a new call that looks alike waits too");
+        assert!((9..40).contains(&attempts), "{attempts} attempts");
 
         signal_peers(Signal::CONT);
         let is_back = async || put_patiently(&address, "after").await.0.is_ok();
         wait::until_async("the member serves again", is_back).await;
 
-        let history = pb::RangeRequest { revision: 3, ..range(false) };
+        let history = pb::RangeRequest { revision: revision + 1, ..range(false) };
         let second = kv.range(history).await.expect("a read").into_inner();
         assert_eq!(second.kvs[0].value, "after", "a refused write was applied");
+    });
+}
+
+#[test]
+fn equal_calls_and_streamed_reads_wait_for_the_quorum() {
+    let cluster = Cluster::start("redirect-waits", 3, &["--election-timeout=2000"]);
+    let address = cluster.members[0].client();
+    let signal_peers = |signal| cluster.members[1..].iter().for_each(|it| it.signal(signal));
+
+    runtime().block_on(async {
+        let kv = pb::kv_client::KvClient::new(channel(&address));
+        signal_peers(Signal::STOP);
+        let is_refused = async || {
+            let mut kv = pb::kv_client::KvClient::new(channel(&address));
+            let read =
+                tokio::time::timeout(Duration::from_millis(200), kv.range(from_go(range(false))));
+            matches!(read.await, Ok(Err(_)))
+        };
+        wait::until_async("the outage", is_refused).await;
+
+        // The client repeats the former at most 100 times, and the latter never.
+        let read_patiently = |mut kv: pb::kv_client::KvClient<_>| async move {
+            for _ in 0..100 {
+                if kv.range(from_go(range(false))).await.is_ok() {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(25)).await;
+            }
+            panic!("the client has run out of attempts");
+        };
+        let mut calls = Vec::from_iter((0..8).map(|_| tokio::spawn(read_patiently(kv.clone()))));
+        let mut streaming = pb::kv_client::KvClient::new(channel(&address));
+        calls.push(tokio::spawn(async move {
+            streaming.range_stream(from_go(range(false))).await.expect("a streamed read");
+        }));
+
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        signal_peers(Signal::CONT);
+        for call in calls {
+            in_time("an answer", call).await.expect("the call succeeds");
+        }
+    });
+}
+
+#[test]
+fn a_login_without_a_quorum_fails_with_no_error_that_would_close_a_watch() {
+    let cluster = Cluster::start("redirect-login", 3, &[]);
+    enable_auth(&cluster.members[0]);
+    cluster.members[1..].iter().for_each(|it| it.signal(Signal::STOP));
+
+    runtime().block_on(async {
+        let auth = pb::auth_client::AuthClient::new(channel(&cluster.members[0].client()));
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        let last_error = async || {
+            let failed = auth.clone().authenticate(from_go(login.clone())).await;
+            failed.err().filter(|status| status.message() != NOT_PROCESSED)
+        };
+
+        let status = wait::Wait::seconds(60).every_ms(25).until_async("an error", last_error).await;
+        assert_eq!(status.code(), Code::Unavailable);
+        assert_eq!(status.message(), "quorate: the login has failed: request timed out");
     });
 }
 

@@ -1,0 +1,208 @@
+//! Decides where a call is served while this member has an `Outage`. In order of preference:
+//!
+//! 1. At a member that says it can serve, through a tunnel. That works for every client.
+//! 2. At another of the client's endpoints, if some member may be serving and the client would go there.
+//! 3. Here, where the call waits.
+
+use super::Services;
+use super::peeked::Peeked;
+use super::provisional::Provisional;
+use crate::api::admission::authentication::Credentials;
+use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::admission::redirect::{call_key, is_repeated_elsewhere, refusal};
+use crate::api::admission::require_leader::{has_given_up_on_leader, needs_leader};
+use crate::api::relay_channels::is_withheld;
+use crate::api::routing::detour::Detour;
+use crate::api::routing::forwarding::{self, Hop};
+use crate::api::rpc_table::{Kind, Rpc};
+use crate::api::services::watch::relay;
+use crate::member::NodeHandle;
+use quorate_engine::io::biased_select;
+use quorate_kv::types::{GroupId, NodeId};
+use std::sync::Arc;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
+use tonic::codegen::http::{Request, Response};
+
+/// Returns whether the call can go to another member, although it has arrived here.
+pub(super) fn may_detour<B>(rpc: &Rpc, request: &Request<B>) -> bool {
+    rpc.is_for_any_member() && request.extensions().get() != Some(&Hop::Detour)
+}
+
+/// Fails with an error after which the client tries its next endpoint, if it would and that may help.
+/// `reason` says why this member cannot serve the group.
+pub(super) fn send_away(
+    (node, group): (&NodeHandle, GroupId),
+    (rpc, request, peeked): (&Rpc, &Request<Body>, &Peeked),
+    in_flight: Option<&InFlight>,
+    reason: &str,
+) -> Result<(), Status> {
+    let Some(refusals) = in_flight.and_then(InFlight::refusals) else { return Ok(()) };
+    let headers = request.headers();
+    if !is_repeated_elsewhere(rpc, headers) || !node.may_be_served_elsewhere(group) {
+        return Ok(());
+    }
+
+    let key = call_key(rpc, headers, &peeked.beginning, node.now());
+    match refusals.spend_attempt(key, node.now()) {
+        true => Err(refusal(rpc, reason)),
+        false => Ok(()),
+    }
+}
+
+impl Services {
+    pub(super) async fn call_during_outage(
+        self: Arc<Services>,
+        rpc: &'static Rpc,
+        request: Request<Body>,
+        in_flight: Option<InFlight>,
+    ) -> Result<Response<Body>, Status> {
+        let node = &self.node;
+        let (mut request, peeked) = Peeked::from(rpc, request).await?;
+
+        let credentials = Credentials::of(request.headers(), request.extensions());
+        let needs_quorum = !peeked.is_serializable() || credentials.are_ahead_of(node);
+        if needs_quorum {
+            node.outwait_brief_outage().await;
+        }
+
+        // The keyspace of a provisional request may turn out to be another.
+        let is_forwardable =
+            !peeked.is_health_probe() && request.extensions().get::<Provisional>().is_none();
+        let outage = node.lasting_outage();
+        let substitute = outage.filter(|_| is_forwardable).and_then(|_| node.substitute());
+
+        if let Some(host) = substitute {
+            if rpc.kind == Kind::BidiStream {
+                return Ok(self.open_stream_elsewhere(rpc, request, in_flight).await);
+            }
+            if let Some(response) = self.forward(host, rpc, &mut request, &peeked).await? {
+                return Ok(response);
+            }
+        } else if let Some(outage) = outage.filter(|_| needs_quorum && !peeked.is_health_probe()) {
+            // A client that requires a leader must learn in the end that there is none.
+            let is_told = needs_leader(request.headers())
+                && rpc.method() == "LeaseKeepAlive"
+                && has_given_up_on_leader(node);
+            if !is_told {
+                let call = (rpc, &request, &peeked);
+                send_away((node, node.group()), call, in_flight.as_ref(), outage.reason())?;
+            }
+        }
+
+        Ok(self.call_here_or_repeat(rpc, request, peeked, in_flight).await)
+    }
+
+    /// A tunnel would be as lossy as the link to the leader, so only the client can avoid that.
+    pub(super) async fn call_over_lossy_link(
+        self: Arc<Services>,
+        rpc: &'static Rpc,
+        request: Request<Body>,
+        in_flight: Option<InFlight>,
+    ) -> Result<Response<Body>, Status> {
+        let node = &self.node;
+        let (request, peeked) = Peeked::from(rpc, request).await?;
+
+        let refusals = in_flight.as_ref().and_then(InFlight::refusals);
+        let is_delayed = rpc.kind == Kind::Unary && !peeked.is_serializable();
+        if is_delayed
+            && !peeked.is_health_probe()
+            && refusals.is_some_and(|it| !it.tolerates_slowness())
+        {
+            let reason = "its link to the leader loses messages";
+            send_away((node, node.group()), (rpc, &request, &peeked), in_flight.as_ref(), reason)?;
+        }
+        Ok(self.call_here_or_repeat(rpc, request, peeked, in_flight).await)
+    }
+
+    /// Serves a call for which `Rpc::may_be_repeatable` holds, while there is no outage yet.
+    pub(super) async fn call_repeatable(
+        self: Arc<Services>,
+        rpc: &'static Rpc,
+        request: Request<Body>,
+        in_flight: Option<InFlight>,
+    ) -> Result<Response<Body>, Status> {
+        let (request, peeked) = Peeked::from(rpc, request).await?;
+        Ok(self.call_here_or_repeat(rpc, request, peeked, in_flight).await)
+    }
+
+    /// Serves the call here. If it still waits when another member takes over, it is repeated there, and
+    /// the first answer counts.
+    async fn call_here_or_repeat(
+        self: Arc<Services>,
+        rpc: &'static Rpc,
+        request: Request<Body>,
+        peeked: Peeked,
+        in_flight: Option<InFlight>,
+    ) -> Response<Body> {
+        let is_provisional = request.extensions().get::<Provisional>().is_some();
+        let detour = (rpc.may_be_repeatable() && !is_provisional)
+            .then(|| Detour::new(self.destination.clone(), rpc, &request));
+        let here = self.call_here(rpc, request, in_flight);
+        let Some(detour) = detour else { return here.await };
+
+        let elsewhere = async {
+            loop {
+                let host = detour.until_needed().await;
+                let Some(body) = peeked.body().filter(|_| peeked.is_repeatable()) else {
+                    return std::future::pending().await;
+                };
+
+                let response = detour.channel(host, None).call(detour.request(body)).await;
+                if let Some(response) = response.ok().filter(|it| !is_unavailable(it)) {
+                    return forwarding::accept(detour.node(), response);
+                }
+            }
+        };
+        biased_select! {
+            response = here => response,
+            response = elsewhere => response,
+        }
+    }
+
+    /// Passes the call on to `host`. Returns `None` if that has failed, and `request` can be served here.
+    async fn forward(
+        &self,
+        host: NodeId,
+        rpc: &'static Rpc,
+        request: &mut Request<Body>,
+        peeked: &Peeked,
+    ) -> Result<Option<Response<Body>>, Status> {
+        let detour = Detour::new(self.destination.clone(), rpc, request);
+        let copy = peeked.body();
+        let is_kept = copy.is_some();
+
+        let mut forwarded =
+            detour.request(copy.unwrap_or_else(|| std::mem::take(request.body_mut())));
+        for name in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout", "traceparent"] {
+            if let Some(value) = request.headers().get(name) {
+                forwarded.headers_mut().insert(name, value.clone());
+            }
+        }
+
+        match detour.channel(host, None).call(forwarded).await {
+            Ok(response) => Ok(Some(forwarding::accept(&self.node, response))),
+            Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Opens a stream that begins at another member, and comes back when this one can serve it.
+    async fn open_stream_elsewhere(
+        self: Arc<Services>,
+        rpc: &'static Rpc,
+        request: Request<Body>,
+        in_flight: Option<InFlight>,
+    ) -> Response<Body> {
+        match rpc.method() {
+            "Watch" => relay::serve(request, self.message_bytes_max).await,
+            _ => self.authenticate_and_call(rpc, request, in_flight).await,
+        }
+    }
+}
+
+fn is_unavailable(response: &Response<Body>) -> bool {
+    Status::from_header_map(response.headers())
+        .is_some_and(|it| it.code() == tonic::Code::Unavailable)
+}

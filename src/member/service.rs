@@ -1,0 +1,240 @@
+//! Whether this member can serve a keyspace's clients, who else can, and whether it counts towards the
+//! quorum. These are separate questions: a member with a slow WAL serves, and one that is stuck in
+//! applying still votes.
+//!
+//! The answers are hints. A wrong one can delay a request, but makes no response wrong.
+
+use super::NodeHandle;
+use quorate_engine::io::{Mono, until};
+use quorate_engine::types::health::{Resource, Symptom};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_kv::types::{ApiError, GroupId, NodeId};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Why a member cannot serve a keyspace's writes and linearizable reads, although another may.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outage {
+    NoLeader,
+    /// The leader, or the member to which the requests are forwarded, does not get them.
+    CutOff,
+    /// It has not caught up since its start.
+    CatchingUp,
+    /// Its applying does not keep up with the commit index.
+    Behind,
+    /// Its disk hangs, or is about to stop its applying.
+    Disk,
+}
+
+impl Outage {
+    /// The value of the `cause` label in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Outage::NoLeader => "no_leader",
+            Outage::CutOff => "cut_off",
+            Outage::CatchingUp => "catching_up",
+            Outage::Behind => "behind",
+            Outage::Disk => "disk",
+        }
+    }
+
+    pub fn reason(self) -> &'static str {
+        match self {
+            Outage::NoLeader => "it has no leader",
+            Outage::CutOff => "it is cut off from other members",
+            Outage::CatchingUp => "it is catching up",
+            Outage::Behind => "it does not keep up with the other members' writes",
+            Outage::Disk => "its disk does not keep up",
+        }
+    }
+}
+
+/// The newest state of a keyspace that this member has passed on from another. Its own replica must reach
+/// that before it serves again, or a client would see the keyspace go back in time.
+#[derive(Default)]
+pub(super) struct Relayed {
+    index: AtomicU64,
+    revision: AtomicI64,
+}
+
+impl NodeHandle {
+    /// Returns why this member cannot serve the keyspace at this moment.
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        let leader = self.slot.leader();
+        if leader.is_none() {
+            return Some(Outage::NoLeader);
+        }
+
+        match self.shared.adverse_verdicts() {
+            Some(it) if it.silent_peers.contains(&leader) => Some(Outage::CutOff),
+            Some(it) if it.blocking_disk.is_some() => Some(Outage::Disk),
+            Some(it) if it.lagging.contains(&self.group()) => Some(Outage::Behind),
+            _ => (!self.is_current()).then_some(Outage::CatchingUp),
+        }
+    }
+
+    /// Like `outage`, but ignores what may be an ordinary election.
+    pub(crate) fn lasting_outage(&self) -> Option<Outage> {
+        let is_electing = || self.leaderless_for() < self.election_timeout() / 2;
+        self.outage().filter(|outage| *outage != Outage::NoLeader || !is_electing())
+    }
+
+    /// Waits for the end of an ordinary election or start.
+    pub(crate) async fn outwait_brief_outage(&self) {
+        match self.outage() {
+            Some(Outage::NoLeader) => _ = self.finds_leader().await,
+            Some(Outage::CatchingUp) => {
+                let deadline = self.now() + self.election_timeout() / 10;
+                until(&**self.clock(), deadline, self.wait_current()).await;
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns for how long the keyspace has had no leader, if it has none now.
+    pub(crate) fn leaderless_for(&self) -> Duration {
+        self.now().since(Mono(self.slot.status.leader_lost_at.load(Ordering::Acquire)))
+    }
+
+    /// Returns the voters that have a replica of the group.
+    fn voters_of(&self, group: GroupId) -> Vec<NodeId> {
+        let cluster = self.cluster_state();
+        let homes = cluster.catalogue.placement(group).map(|placement| &placement.homes);
+        let voters = cluster.voters().map(|voter| voter.id);
+        voters.filter(|id| homes.is_none_or(|homes| homes.contains(id))).collect()
+    }
+
+    /// Returns whether messages get through between this member and `member`, in both directions.
+    pub(crate) fn is_heard(&self, member: NodeId) -> bool {
+        let is_silent =
+            self.shared.adverse_verdicts().is_some_and(|it| it.silent_peers.contains(&member));
+        self.reaches(member) && !is_silent
+    }
+
+    /// Returns whether `peer` is reached, stays, and says that it can serve the group.
+    pub(crate) fn is_served_by(&self, group: GroupId, peer: NodeId) -> bool {
+        let stays = self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(peer));
+        let serves = self.shared.adverse_verdicts().is_none_or(|it| it.serves(peer, group));
+        peer != self.member_id() && self.reaches(peer) && stays && serves
+    }
+
+    /// Returns the best other member to serve this keyspace's clients.
+    pub(crate) fn substitute(&self) -> Option<NodeId> {
+        // Before that version, no member says what it can serve. A tunnel needs a published directory ID.
+        let cluster = self.cluster_state();
+        let own = cluster.members.get(&self.member_id())?;
+        if cluster.version < ClusterVersion::V6
+            || own.incarnation.is_none()
+            || self.is_restricted_learner()
+        {
+            return None;
+        }
+
+        let (verdicts, leader) = (self.shared.verdicts(), self.slot.leader());
+        let voters = self.voters_of(self.group()).into_iter();
+        let able = voters.filter(|id| self.is_served_by(self.group(), *id));
+        able.min_by_key(|id| (verdicts.impaired_peers.contains(id), *id != leader))
+    }
+
+    /// Returns false if this member knows that no other can serve the group either: those that it hears say
+    /// so, and the rest are no quorum.
+    pub(crate) fn may_be_served_elsewhere(&self, group: GroupId) -> bool {
+        let voters = self.voters_of(group);
+        voters.iter().any(|id| self.is_served_by(group, *id))
+            || voters.iter().filter(|id| !self.is_heard(**id)).count() > voters.len() / 2
+    }
+
+    /// Returns whether messages to or from the keyspace's leader keep being late, unlike another voter's.
+    pub(crate) fn has_lossy_link(&self) -> bool {
+        let Some(verdicts) = self.shared.adverse_verdicts() else { return false };
+        let is_better = |id: &NodeId| {
+            !verdicts.impaired_peers.contains(id) && self.is_served_by(self.group(), *id)
+        };
+
+        verdicts.impairment == Some(Resource::Links)
+            && verdicts.recurring.contains(&Symptom::LateMessage(self.slot.leader()))
+            && self.voters_of(self.group()).iter().any(is_better)
+    }
+
+    /// Returns whether `member` has lately synced what it should have, as far as this member has heard.
+    pub(crate) fn counts_towards_quorum(&self, member: NodeId) -> bool {
+        self.shared.adverse_verdicts().is_none_or(|verdicts| !verdicts.unsynced.contains(&member))
+    }
+
+    /// Returns whether `member` is connected, and counts towards the quorum.
+    pub(crate) fn can_rely_on(&self, member: NodeId) -> bool {
+        self.reaches(member) && self.counts_towards_quorum(member)
+    }
+
+    /// Returns why this member cannot serve the keyspace by itself, unless the load or a loss of the quorum
+    /// is to blame, which show at all members.
+    pub(crate) fn own_outage(&self) -> Option<Outage> {
+        let outage = self.lasting_outage()?;
+        (outage == Outage::Disk || self.may_be_served_elsewhere(self.group())).then_some(outage)
+    }
+
+    /// Fails if the cluster cannot rely on this member, although its reads may work.
+    pub(crate) fn check_fitness(&self) -> Result<(), String> {
+        if !self.counts_towards_quorum(self.member_id()) {
+            return Err("this member does not count towards the quorum, because its WAL does not \
+                        keep up"
+                .to_string());
+        }
+        if let Some(outage) = self.own_outage() {
+            return Err(format!("this member is out of service, because {}", outage.reason()));
+        }
+
+        let is_stuck = self.shared.adverse_verdicts().is_some_and(|it| it.are_writes_stuck);
+        if is_stuck && self.is_default() {
+            return Err("writes do not advance".to_string());
+        }
+        Ok(())
+    }
+
+    /// Records that a client gets a response from a replica that has applied `index`.
+    pub(crate) fn note_relayed_index(&self, index: u64) {
+        self.slot.frontend.relayed.index.fetch_max(index, Ordering::AcqRel);
+    }
+
+    pub(crate) fn note_relayed_revision(&self, revision: i64) {
+        self.slot.frontend.relayed.revision.fetch_max(revision, Ordering::AcqRel);
+    }
+
+    /// Returns whether this member has passed on a newer state than its replica has.
+    pub(crate) fn is_behind_relayed(&self) -> bool {
+        let Relayed { index, revision } = &self.slot.frontend.relayed;
+        if index.load(Ordering::Acquire) > self.slot.applied().0 {
+            return true;
+        }
+
+        let relayed = revision.load(Ordering::Acquire);
+        let is_behind = relayed > 0 && relayed > self.revision();
+        if relayed > 0 && !is_behind {
+            // Later requests then need not take the view.
+            _ = revision.compare_exchange(relayed, 0, Ordering::AcqRel, Ordering::Relaxed);
+        }
+        is_behind
+    }
+
+    /// Waits while `is_behind_relayed` holds, for at most a request timeout.
+    pub(crate) async fn reach_relayed(&self) -> Result<(), ApiError> {
+        let began = self.now();
+        while self.is_behind_relayed() && !self.is_closed() {
+            let waited = self.now().since(began);
+            if waited >= self.request_timeout() {
+                return Err(ApiError::Timeout);
+            }
+            self.sleep_until(self.now() + Duration::from_millis(1) + waited / 8).await;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_only_replica(&self) -> bool {
+        self.slot.status.alone.load(Ordering::Relaxed)
+    }
+
+    /// Returns the index that this member has applied.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.slot.applied().0
+    }
+}
