@@ -39,7 +39,8 @@ fn a_member_with_a_hung_wal_fails_every_health_check_and_safety_check() {
         wait::until("the leader knows", || {
             http_get(&leader.client(), "/metrics").unwrap().1.contains(&series)
         });
-        assert!(ok(leader, &["keyspace", "list"]).contains("under-replicated"));
+        let metrics = http_get(&leader.client(), "/metrics").expect("a page").1;
+        assert!(metrics.contains(r#"{keyspace="team",state="under-replicated"} 1"#));
         assert!(ctl(leader, &["diagnose"]).stdout.contains("does not count towards the quorum"));
 
         let removal = Client::new(&leader.client()).remove(healthy_id).await;
