@@ -5,6 +5,8 @@
 // Each fsync and fdatasync of the program waits until it has taken the milliseconds that FILE holds at
 // that moment. The program keeps this process's ID. A seccomp filter intercepts the calls, so the
 // program may be linked statically, and its other calls run at full speed. It needs Linux 5.19.
+//
+// With SLOWSYNC_READS=1, each pread64 waits too. Reads of a mapped file cannot be intercepted.
 package main
 
 import (
@@ -62,14 +64,18 @@ func main() {
 
 // filterSyncs makes this thread's syncs wait for an answer on the descriptor that it returns.
 func filterSyncs() int {
-	const isEqual = unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
-	steps := []unix.SockFilter{
-		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS},
-		{Code: isEqual, K: unix.SYS_FSYNC, Jt: 1},
-		{Code: isEqual, K: unix.SYS_FDATASYNC, Jf: 1},
-		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_USER_NOTIF},
-		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
+	calls := []uint32{unix.SYS_FSYNC, unix.SYS_FDATASYNC}
+	if os.Getenv("SLOWSYNC_READS") == "1" {
+		calls = append(calls, unix.SYS_PREAD64)
 	}
+
+	steps := []unix.SockFilter{{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}}
+	for _, call := range calls {
+		steps = append(steps,
+			unix.SockFilter{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: call, Jf: 1},
+			unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_USER_NOTIF})
+	}
+	steps = append(steps, unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW})
 	program := unix.SockFprog{Len: uint16(len(steps)), Filter: &steps[0]}
 
 	// As with a real disk, only a fatal signal ends the wait.
