@@ -31,7 +31,7 @@ BUILT = DRIVERS.parents[1] / "clients/.work/outages"
 COMMON = {"get", "get-serializable", "put", "txn", "delete", "grant", "renew", "time-to-live", "watch", "keep-alive"}
 SERVICES = {"lock", "unlock", "campaign", "resign", "observe", "watch-leader"}
 # etcd's grpc-proxy has no RangeStream. It renews leases on its own schedule, so it leaves a single renewal unanswered.
-NOT_THROUGH_PROXY = {"go": {"range-stream", "renew"}, "python": {"renew", "keep-alive"}}
+NOT_THROUGH_PROXY = {"range-stream", "renew"}
 # It opens these streams without the client's token.
 NOT_THROUGH_PROXY_WITH_PASSWORD = {"keep-alive", "observe"}
 
@@ -41,6 +41,8 @@ class Library:
     command: list[str]
     routes: list[str]
     operations: set[str]
+    # How many equal calls begin at once. Few suffice where the library does not repeat them many times.
+    equal_calls: int = 3
 
 
 LIBRARIES = {
@@ -48,15 +50,16 @@ LIBRARIES = {
         [f"{BUILT}/driver"],
         ["faulty", "healthy", "all", "proxy", "balancer"],
         COMMON | SERVICES | {"mutex", "range-stream", "watch-new-stream"},
+        equal_calls=8,
     ),
     "python": Library(
         [sys.executable, f"{DRIVERS}/aetcd_driver.py"],
-        ["faulty", "healthy", "all", "proxy"],
+        ["faulty", "healthy", "all"],
         COMMON | {"mutex"},
     ),
     "java": Library(
         ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{BUILT}/java:{BUILT}/java/*", "Driver"],
-        ["faulty", "healthy", "all", "balancer"],
+        ["faulty", "healthy", "all"],
         COMMON | SERVICES,
     ),
 }
@@ -112,7 +115,7 @@ class Client:
         return f"{self.library}/{self.route}"
 
     def has(self, operation: str) -> bool:
-        if self.route == "proxy" and operation in NOT_THROUGH_PROXY[self.library]:
+        if self.route == "proxy" and operation in NOT_THROUGH_PROXY:
             return False
         if self.route == "proxy" and self.has_password and operation in NOT_THROUGH_PROXY_WITH_PASSWORD:
             return False

@@ -13,15 +13,16 @@ from pathlib import Path
 
 import report
 from cluster import free_addresses
-from outcomes import Reference, find_idle_kinds, find_worse
+from outcomes import Reference, find_idle_kinds, find_worse, judge
 from scenarios import SCENARIOS, Scenario
 from trial import Trial
 from workload import History
 
 
-async def run_trials(scenario: Scenario, binaries: dict[str, Path], etcd: Path, logs: Path) -> list[History]:
+async def run_trials(scenario: Scenario, options: argparse.Namespace, logs: Path) -> list[History]:
     addresses = free_addresses()
-    trials = [Trial(scenario, binary, etcd, logs / name, addresses) for name, binary in binaries.items()]
+    binaries = {"etcd": options.etcd, "quorate": options.quorate}
+    trials = [Trial(scenario, binary, options.etcd, logs / name, addresses) for name, binary in binaries.items()]
 
     if scenario.runs_alone:
         histories = [await trial.run(asyncio.Barrier(1)) for trial in trials]
@@ -41,21 +42,29 @@ async def run_trials(scenario: Scenario, binaries: dict[str, Path], etcd: Path, 
 async def compare(scenario: Scenario, logs: Path, options: argparse.Namespace) -> bool:
     """Prints the scenario's report, and returns whether it has passed."""
     shutil.rmtree(logs, ignore_errors=True)
-    *etcd_runs, quorate = await run_trials(scenario, {"etcd": options.etcd, "quorate": options.quorate}, options.etcd, logs)
+    etcd_runs, quorate_runs = [], []
 
-    # Quorate's one run stands. Only etcd runs again, to show whether it was merely lucky.
-    while (worse := find_worse(quorate, Reference(etcd_runs), scenario.allowance)) and len(etcd_runs) < options.etcd_runs:
-        print(f"  {len({(it.client, it.kind) for it in worse})} kinds of call or stream look worse, so etcd runs again")
-        etcd_runs += await run_trials(scenario, {f"etcd-{len(etcd_runs) + 1}": options.etcd}, options.etcd, logs)
+    for number in range(1, options.runs + 1):
+        etcd, quorate = await run_trials(scenario, options, logs / str(number))
+        etcd_runs.append(etcd)
+        quorate_runs.append(quorate)
 
-    report.print_table(etcd_runs[0], quorate, worse)
-    report.print_worse(worse)
-    report.print_aim(scenario, etcd_runs[0], quorate, worse)
+        verdict = judge(etcd_runs, quorate_runs, scenario.allowance)
+        print(f"  after run {number}, {len({it.subject for it in verdict.worse})} outcomes are worse")
+        if not verdict.worse:
+            break
+
+    # The figures are those of the first run.
+    etcd, quorate = etcd_runs[0], quorate_runs[0]
+    report.print_table(etcd, quorate, verdict.worse)
+    report.print_mishaps("WORSE", verdict.worse)
+    report.print_mishaps("sporadic:", verdict.sporadic)
+    report.print_aim(scenario, etcd, quorate, find_worse(quorate, Reference(etcd_runs), scenario.allowance))
 
     if options.require_masking and scenario.aim == "hung":
         if any(any(report.count_unmasked(quorate, scenario.allowance, alone)) for alone in (True, False)):
             return False
-    return not worse
+    return not verdict.worse
 
 
 async def main(options: argparse.Namespace) -> int:
@@ -91,13 +100,15 @@ def parse_options() -> argparse.Namespace:
     for name in "--quorate", "--etcd", "--logs":
         parser.add_argument(name, required=True, type=lambda path: Path(path).resolve())
     parser.add_argument("--password", choices=["on", "off", "both"], help="default: each scenario's own choice")
-    parser.add_argument("--etcd-runs", type=int, default=2, help="the most runs of etcd for a scenario (default: 2)")
+    parser.add_argument("--runs", type=int, default=3, help="in how many runs a failure must recur (default: 3)")
     parser.add_argument("--require-masking", action="store_true", help="also fail if a client notices a hung disk")
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"default: all of {', '.join(SCENARIOS)}")
 
     options = parser.parse_args()
     if unknown := set(options.scenarios) - set(SCENARIOS):
         parser.error(f"unknown scenario {' '.join(unknown)}; choose from {', '.join(SCENARIOS)}")
+    if options.runs < 1:
+        parser.error("--runs must be at least 1")
     return options
 
 

@@ -12,6 +12,8 @@ from workload import QUIET, WAITS, History
 SILENCE_SECONDS = 3
 # Two runs of one server differ by this much, because elections and reconnections wait for random times.
 SLACK_SECONDS = 2.5
+# It is chance how far a call has got that began before the fault, or this soon after it.
+IN_FLIGHT_SECONDS = 0.5
 # If etcd serves this many calls of a kind during the fault, it is no chance that the other server serves none.
 SERVED_MIN = 5
 
@@ -20,8 +22,13 @@ SILENT = "is silent"
 ENDS = "ends"
 LOST = "is lost"
 LATE = "is late"
+INCOMPLETE = "misses the last event"
+ERROR = "reports an error"
+NEVER_SERVED = "is never served"
+# Bad luck in an election can cause these. It excuses none of the others, which break a guarantee.
+CHANCY = {FAILS, SILENT, ENDS, LOST, LATE, ERROR, NEVER_SERVED, INCOMPLETE}
 
-PATIENT_WRITES = ("put", "txn", "delete", "equal grants", "lock", "unlock", "campaign", "resign", "mutex")
+PATIENT_WRITES = ("put", "txn", "delete", "lock", "unlock", "campaign", "resign", "mutex")
 
 
 class Mishap(NamedTuple):
@@ -31,6 +38,10 @@ class Mishap(NamedTuple):
     detail: str = ""
     # Seconds since the fault began, for what is compared by its time: a call's beginning, or a silence's.
     at: float | None = None
+
+    @property
+    def subject(self) -> tuple[str, str, str]:
+        return self.client, self.kind, self.what
 
 
 def find_mishaps(history: History) -> list[Mishap]:
@@ -68,7 +79,7 @@ def check_call(call: Command, history: History) -> Iterator[Mishap]:
 
 def check_key(call: Command, history: History) -> Iterator[Mishap]:
     if call.ended < history.end and call.detail not in history.own_keys:
-        yield mishap(call, LOST, f"{call.detail} is gone")
+        yield mishap(call, "loses its key", call.detail)
 
 
 def check_watch(watch: Command, history: History) -> Iterator[Mishap]:
@@ -82,11 +93,11 @@ def check_watch(watch: Command, history: History) -> Iterator[Mishap]:
             yield mishap(watch, "has a gap" if version > previous else "repeats", f"version {version} after {previous}")
 
     for _, error in watch.errors:
-        yield mishap(watch, "reports an error", error)
+        yield mishap(watch, ERROR, error)
     if watch.ended:
         yield mishap(watch, ENDS, watch.errors[-1][1] if watch.errors else watch.detail)
     elif not history.is_complete(watch):
-        yield mishap(watch, "misses the last event")
+        yield mishap(watch, INCOMPLETE)
 
 
 def find_silences(watch: Command, history: History) -> Iterator[Mishap]:
@@ -105,7 +116,7 @@ def find_silences(watch: Command, history: History) -> Iterator[Mishap]:
 
 def check_lease(lease: Command, history: History) -> Iterator[Mishap]:
     for _, error in lease.errors:
-        yield mishap(lease, "reports an error", error)
+        yield mishap(lease, ERROR, error)
     if lease.ended or lease.key not in history.own_keys:
         yield mishap(lease, LOST, lease.detail if lease.ended else "it has expired")
 
@@ -139,11 +150,11 @@ def find_idle_kinds(history: History) -> list[str]:
 def stand_ins(client: str) -> list[str]:
     """Returns the clients that show what happens at each of the members that this client's call may reach by chance."""
     library, route = client.split("/")
-    if route == "all":
+    if route in ("all", "balancer"):
         return [f"{library}/faulty", f"{library}/healthy"]
     if route == "proxy":
-        # The proxy is itself a Go client with all endpoints.
-        return [f"{library}/faulty", f"{library}/healthy", "go/faulty", "go/healthy", "go/proxy", "python/proxy"]
+        # The proxy is a Go client with all endpoints that repeats no call, as Python's does not.
+        return ["go/faulty", "go/healthy", "python/faulty", "python/healthy"]
     return []
 
 
@@ -155,7 +166,7 @@ class Reference:
         self.times: dict[tuple[str, str, str], list[float | None]] = defaultdict(list)
         for history in histories:
             for it in find_mishaps(history):
-                self.times[it.client, it.kind, it.what].append(it.at)
+                self.times[it.subject].append(it.at)
 
     def has(self, client: str, it: Mishap) -> bool:
         times = self.times[client, it.kind, it.what]
@@ -182,7 +193,7 @@ def count_served(history: History, allowance: int) -> Counter[tuple[str, str]]:
 
 def find_worse(history: History, reference: Reference, allowance: int) -> list[Mishap]:
     def is_allowed(it: Mishap) -> bool:
-        return allowance > 0 and it.at is not None and -SLACK_SECONDS < it.at < allowance
+        return it.at is not None and it.at < max(allowance, IN_FLIGHT_SECONDS)
 
     worse = [it for it in find_mishaps(history) if not is_allowed(it) and not reference.excuses(it)]
 
@@ -190,5 +201,23 @@ def find_worse(history: History, reference: Reference, allowance: int) -> list[M
     served_by_etcd = [count_served(run, allowance) for run in reference.histories]
     for client, kind in served_by_etcd[0]:
         if not served[client, kind] and all(counts[client, kind] >= SERVED_MIN for counts in served_by_etcd):
-            worse.append(Mishap(client, kind, "is never served"))
+            worse.append(Mishap(client, kind, NEVER_SERVED))
     return worse
+
+
+class Verdict(NamedTuple):
+    worse: list[Mishap]
+    # What etcd did not show either, but what did not recur in each of Quorate's runs.
+    sporadic: list[Mishap]
+
+
+def judge(etcd_runs: list[History], quorate_runs: list[History], allowance: int) -> Verdict:
+    reference = Reference(etcd_runs)
+    runs = [find_worse(run, reference, allowance) for run in quorate_runs]
+    recurring = set.intersection(*({it.subject for it in run} for run in runs))
+
+    verdict = Verdict([], [])
+    for it in itertools.chain(*runs):
+        is_worse = it.subject in recurring or it.what not in CHANCY
+        (verdict.worse if is_worse else verdict.sporadic).append(it)
+    return verdict

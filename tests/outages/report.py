@@ -34,16 +34,16 @@ def count_kinds(mishaps: list[Mishap], client: str, kinds: set[str], whats: set[
     return len({it.kind for it in mishaps if it.client == client and it.kind in kinds and (not whats or it.what in whats)})
 
 
-def print_worse(worse: list[Mishap]) -> None:
+def print_mishaps(label: str, mishaps: list[Mishap]) -> None:
     groups = defaultdict(list)
-    for it in worse:
+    for it in mishaps:
         groups[it.kind, it.what].append(it)
 
     for (kind, what), group in sorted(groups.items()):
         clients = " ".join(sorted({it.client for it in group}))
         times = [it.at for it in group if it.at is not None]
-        when = f" ({len(times)} begun at {min(times):.1f} to {max(times):.1f} s)" if times else ""
-        print(f"  WORSE {kind} {what}{when}: {clients}: {group[0].detail[-DETAIL_CHARACTERS_MAX:]}".rstrip(": "))
+        when = f" (at {min(times):.1f} to {max(times):.1f} s)" if times else ""
+        print(f"  {label} {kind} {what}{when}: {clients}: {group[0].detail[-DETAIL_CHARACTERS_MAX:]}".rstrip(": "))
 
 
 def count_unmasked(history: History, allowance: int, has_one_endpoint: bool) -> tuple[int, int, int]:

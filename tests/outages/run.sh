@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs Go, Python and Java clients through outages of Quorate and of etcd 3.7, and compares how they fare. See README.md.
 #
-#   tests/outages/run.sh [--password on|off|both] [--etcd-runs N] [--require-masking] [SCENARIO]...
+#   tests/outages/run.sh [--password on|off|both] [--runs N] [--require-masking] [SCENARIO]...
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)

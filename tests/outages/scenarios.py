@@ -142,19 +142,22 @@ async def frozen_quorum(cluster: Cluster) -> None:
     await frozen([cluster.faulty, cluster.third])
 
 
-async def killed_quorum(cluster: Cluster) -> None:
-    cluster.faulty.kill()
-    cluster.third.kill()
+async def killed(members: list[Member], cluster: Cluster) -> None:
+    for member in members:
+        member.kill()
     try:
         await until_repair()
     finally:
-        cluster.start(cluster.faulty)
-        cluster.start(cluster.third)
+        for member in members:
+            cluster.start(member)
+
+
+async def killed_quorum(cluster: Cluster) -> None:
+    await killed([cluster.faulty, cluster.third], cluster)
 
 
 async def slow_election(cluster: Cluster) -> None:
-    cluster.third.kill()
-    await all_disks_slow(1200, cluster)
+    await asyncio.gather(killed([cluster.faulty], cluster), all_disks_slow(1200, cluster))
 
 
 BOTH = ["healthy", "third"]
@@ -184,5 +187,5 @@ SCENARIOS = {
     "no-quorum60": Scenario(frozen_quorum, "faulty", 60, aim="quorum"),
     "no-quorum15-at-leader": Scenario(frozen_quorum, "healthy", 15, aim="quorum"),
     "no-quorum3-killed": Scenario(killed_quorum, "faulty", 3, has_password=True, aim="quorum"),
-    "slow-election": Scenario(slow_election, "third", 10, aim="quorum"),
+    "slow-election": Scenario(slow_election, "faulty", 10, aim="quorum"),
 }

@@ -45,7 +45,7 @@ class Trial:
         self.background: list[asyncio.Task] = []
 
     async def run(self, start_line: asyncio.Barrier) -> History:
-        """The trials that share `start_line` begin together, so that none disturbs another's fault by starting up."""
+        """The trials that share `start_line` have their faults together, so that a stall of the machine hits them alike."""
         self.logs.mkdir(parents=True)
 
         async with self.cleanup, self.tasks:
@@ -55,9 +55,8 @@ class Trial:
 
             await self.prepare_cluster()
             workload = Workload(await self.connect(), self.cluster.healthy, self.scenario.seconds + SPARE_SECONDS)
-            await start_line.wait()
+            traffic = await self.lead_in(workload, start_line)
 
-            traffic = await self.lead_in(workload)
             await self.inject_fault(workload)
             await asyncio.sleep(RECOVERY_SECONDS)
             await self.finish(workload, traffic)
@@ -73,7 +72,10 @@ class Trial:
     async def start_process(self, name: str, command: list) -> asyncio.subprocess.Process:
         pipe, environment = asyncio.subprocess.PIPE, os.environ | self.cluster.credentials
         with (self.logs / f"{name}.log").open("a") as log:
-            process = await asyncio.create_subprocess_exec(*command, env=environment, stdin=pipe, stdout=pipe, stderr=log)
+            # In its own group, it does not get the signal that interrupts the test.
+            process = await asyncio.create_subprocess_exec(
+                *command, env=environment, stdin=pipe, stdout=pipe, stderr=log, process_group=0
+            )
 
         async def stop() -> None:
             with suppress(ProcessLookupError):
@@ -133,9 +135,10 @@ class Trial:
                 raise RuntimeError(f"{command.client} cannot connect: {command.detail}")
         return clients
 
-    async def lead_in(self, workload: Workload) -> list[asyncio.Task]:
-        """Starts the traffic, and returns once the revisions at which the watches began are compacted."""
+    async def lead_in(self, workload: Workload, start_line: asyncio.Barrier) -> list[asyncio.Task]:
+        """Starts the traffic, and returns once the revisions at which the watches began are compacted, and all is well."""
         history = workload.history
+        await start_line.wait()
         workload.open_watches(is_late=False)
         workload.keep_leases_alive()
         await workload.begin_waits()
@@ -149,6 +152,10 @@ class Trial:
 
         if not await wait_until(lambda: history.compactions >= 2, PATIENCE_SECONDS):
             raise RuntimeError("no compaction succeeds")
+        if not await wait_until(history.is_calm, PATIENCE_SECONDS):
+            raise RuntimeError("calls are slow even without a fault; is the machine overloaded?")
+
+        await start_line.wait()
         await self.cluster.make_leader(getattr(self.cluster, self.scenario.leader))
         return traffic
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import grpc
 import rpc_pb2 as rpc
 
-from libraries import Client, Command
+from libraries import LIBRARIES, Client, Command
 from members import COMPACT, TXN, Member
 from methods import PUT, RANGE
 
@@ -23,8 +23,9 @@ QUIET = "quiet"
 OWN = "own/"
 
 HURRIED_SECONDS = 2
+WAIT_SECONDS = 300
 LEASE_SECONDS = (7, 30)
-WRITE_INTERVAL_SECONDS = 0.25
+WRITE_INTERVAL_SECONDS = 0.5
 PROBE_INTERVAL_SECONDS = 0.05
 # A compaction follows each second, and keeps the history since this many of the earlier ones.
 RETAINED_ROUNDS = 4
@@ -37,18 +38,18 @@ class Call(NamedTuple):
     kind: str
     operation: str
     interval_seconds: int = 2
-    copies: int = 1
+    has_copies: bool = False
     is_hurried: bool = False
 
 
 CALLS = [
-    Call("put", "put", 1),
-    Call("get", "get", 1),
+    Call("put", "put"),
+    Call("get", "get"),
     Call("range-stream", "range-stream", 1),
-    Call("hurried put", "put", 1, is_hurried=True),
-    Call("hurried get", "get", 1, is_hurried=True),
-    Call("equal gets", "get", copies=8),
-    Call("equal grants", "grant", copies=8),
+    Call("hurried put", "put", is_hurried=True),
+    Call("hurried get", "get", is_hurried=True),
+    Call("equal gets", "get", has_copies=True),
+    Call("equal grants", "grant", has_copies=True),
     *(Call(name, name) for name in ("get-serializable", "txn", "delete", "renew", "time-to-live")),
     *(Call(name, name) for name in ("lock", "unlock", "campaign", "resign", "mutex")),
 ]
@@ -79,6 +80,11 @@ class History:
     last_versions: dict[str, int] = field(default_factory=dict)
     # The versions of the clients' own keys at the end.
     own_keys: dict[str, int] = field(default_factory=dict)
+
+    def is_calm(self) -> bool:
+        """Returns whether no call has lately taken a second."""
+        now = time.time()
+        return all((it.ended or now) - it.began < 1 for it in self.calls if (it.ended or now) > now - 2)
 
     def is_complete(self, watch: Command) -> bool:
         last_version = self.last_versions[QUIET if watch.key == QUIET else BUSY]
@@ -126,7 +132,7 @@ class Workload:
         await asyncio.gather(*(self.member.put(f"{name}/0") for *_, name in waits))
 
         for moment, operation, client, name in waits:
-            command = client.begin(f"{operation} freed {moment}", operation, name, 2 * self.patience_seconds)
+            command = client.begin(f"{operation} freed {moment}", operation, name, WAIT_SECONDS)
             self.history.waits[moment].append(command)
 
     async def repeat_rejected(self) -> None:
@@ -166,7 +172,7 @@ class Workload:
             due += call.interval_seconds
 
             key = BUSY if call.operation in READS else self.own_key()
-            for _ in range(call.copies):
+            for _ in range(LIBRARIES[client.library].equal_calls if call.has_copies else 1):
                 self.history.calls.append(client.begin(call.kind, call.operation, key, seconds))
 
     async def probe_latency(self) -> None:
