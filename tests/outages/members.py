@@ -149,7 +149,7 @@ class Cluster:
         ]
         environment = os.environ | {"SLOWSYNC_READS": str(int(delays_reads))}
         with (self.logs / f"{member.name}.log").open("a") as log:
-            member.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
+            member.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True)
 
     async def restart_with_cold_cache(self, member: Member) -> None:
         """Restarts the member so that it must read its store again, and so that `delay_disk` holds those reads too."""

@@ -72,9 +72,9 @@ class Trial:
     async def start_process(self, name: str, command: list) -> asyncio.subprocess.Process:
         pipe, environment = asyncio.subprocess.PIPE, os.environ | self.cluster.credentials
         with (self.logs / f"{name}.log").open("a") as log:
-            # In its own group, it does not get the signal that interrupts the test.
+            # In its own session, it gets its own share of a busy machine, and not the signal that interrupts the test.
             process = await asyncio.create_subprocess_exec(
-                *command, env=environment, stdin=pipe, stdout=pipe, stderr=log, process_group=0
+                *command, env=environment, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True
             )
 
         async def stop() -> None:
