@@ -48,7 +48,7 @@ class Library:
 LIBRARIES = {
     "go": Library(
         [f"{BUILT}/driver"],
-        ["faulty", "healthy", "all", "proxy", "balancer"],
+        ["faulty", "healthy", "all", "proxy", "balancer", "faulty-idle", "healthy-idle"],
         COMMON | SERVICES | {"mutex", "range-stream", "watch-new-stream"},
         equal_calls=8,
     ),
@@ -115,6 +115,9 @@ class Client:
         return f"{self.library}/{self.route}"
 
     def has(self, operation: str) -> bool:
+        # A member may treat a connection differently once it has refused some of its calls.
+        if self.route.endswith("-idle"):
+            return operation == "watch"
         if self.route == "proxy" and operation in NOT_THROUGH_PROXY:
             return False
         if self.route == "proxy" and self.has_password and operation in NOT_THROUGH_PROXY_WITH_PASSWORD:

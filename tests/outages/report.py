@@ -17,7 +17,7 @@ def print_table(etcd: History, quorate: History, worse: list[Mishap]) -> None:
 
     mishaps = [find_mishaps(etcd), find_mishaps(quorate)]
     columns = [etcd.watches, etcd.leases, etcd.waits["midway"] + etcd.waits["afterwards"]]
-    for client in sorted({call.client for call in etcd.calls}):
+    for client in sorted({watch.client for watch in etcd.watches}):
         failed = [sum(call.client == client and not call.is_ok for call in run.calls) for run in (etcd, quorate)]
         cells = [f"{failed[0]:6} | {failed[1]:<6}"]
 
@@ -50,7 +50,7 @@ def count_unmasked(history: History, allowance: int, has_one_endpoint: bool) -> 
     """Returns the unserved calls, silent watches and lost leases, of the faulty member's own clients or of the others."""
 
     def is_selected(client: str) -> bool:
-        return client.endswith("/faulty") == has_one_endpoint
+        return ("/faulty" in client) == has_one_endpoint
 
     # A patient call that only the repair ends was not served either.
     calls = [it for it in history.calls if is_selected(it.client) and history.fault + allowance <= it.began < history.repair]

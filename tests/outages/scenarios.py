@@ -184,7 +184,7 @@ SCENARIOS = {
     "follower-hung-reads": Scenario(hung_reads, "third", 14, allowance=3, aim="hung", hangs_reads=True),
     "no-quorum3": Scenario(frozen_quorum, "faulty", 3, aim="quorum"),
     "no-quorum15": Scenario(frozen_quorum, "faulty", 15, has_password=True, aim="quorum"),
-    "no-quorum60": Scenario(frozen_quorum, "faulty", 60, aim="quorum"),
+    "no-quorum60": Scenario(frozen_quorum, "faulty", 60, has_password=True, aim="quorum"),
     "no-quorum15-at-leader": Scenario(frozen_quorum, "healthy", 15, aim="quorum"),
     "no-quorum3-killed": Scenario(killed_quorum, "faulty", 3, has_password=True, aim="quorum"),
     "slow-election": Scenario(slow_election, "faulty", 10, aim="quorum"),

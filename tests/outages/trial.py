@@ -128,7 +128,7 @@ class Trial:
             self.spawn(driver.read_replies())
             clients += [Client(name, route, self.scenario.has_password, driver) for route in library.routes]
 
-        connections = [client.begin("connect", "connect", routes[client.route]) for client in clients]
+        connections = [client.begin("connect", "connect", routes[client.route.removesuffix("-idle")]) for client in clients]
         await wait_until(lambda: all(command.ended for command in connections), PATIENCE_SECONDS)
         for command in connections:
             if not command.is_ok:
