@@ -27,7 +27,8 @@ async def relay(address: str, targets: list[str], link_from: Callable[[int], Lin
 
     async def serve(near_reader: asyncio.StreamReader, near_writer: asyncio.StreamWriter) -> None:
         with closing(near_writer):
-            link = link_from(near_writer.get_extra_info("peername")[1])
+            # Finding a port's owner can take long, and must not hold up the other links.
+            link = await asyncio.to_thread(link_from, near_writer.get_extra_info("peername")[1])
             for target in targets:
                 try:
                     far_reader, far_writer = await asyncio.open_connection(*target.split(":"))
