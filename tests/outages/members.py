@@ -1,8 +1,10 @@
 """Three members on loopback whose disks and links can be made to fail, and the test's own calls to them."""
 
 import asyncio
+import glob
 import itertools
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -10,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
-import psutil
 import rpc_pb2 as rpc
 from auth_pb2 import Permission
 from google.protobuf.empty_pb2 import Empty
@@ -62,11 +63,12 @@ class Member:
         if self.process and self.process.poll() is not None:
             raise RuntimeError(f"{self.name} exited with status {self.process.returncode}")
 
-    def has_dialed_from(self, port: int) -> bool:
-        with suppress(psutil.NoSuchProcess):
-            sockets = psutil.Process(self.process.pid).net_connections("tcp4") if self.process else []
-            return any(socket.laddr.port == port for socket in sockets)
-        return False
+    def has_socket(self, inodes: list[str]) -> bool:
+        files = set()
+        for descriptor in glob.glob(f"/proc/{self.process.pid}/fd/*") if self.process else []:
+            with suppress(OSError):
+                files.add(os.readlink(descriptor))
+        return any(f"socket:[{inode}]" in files for inode in inodes)
 
     async def attempt(self, method: Method, request: Message, seconds: float) -> Message:
         if self.needs_login:
@@ -126,7 +128,10 @@ class Cluster:
 
     async def relay_to(self, member: Member) -> None:
         def link_from(port: int) -> Link:
-            dialers = (peer for peer in self.members if peer is not member and peer.has_dialed_from(port))
+            # Parsing every row would take so long that the member gives up and dials again.
+            rows = re.findall(f": 0100007F:{port:04X} .*", Path("/proc/net/tcp").read_text())
+            inodes = [row.split()[9] for row in rows]
+            dialers = (peer for peer in self.members if peer is not member and peer.has_socket(inodes))
             # No peer has the socket if it has closed that already.
             return next((self.link(member, peer) for peer in dialers), Link())
 
