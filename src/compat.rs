@@ -1391,6 +1391,7 @@ mod wrappers {
                 Ok(LeaseMessage::Reply { group, id, outcome }) => {
                     NodeMessage::LeaseTold { group, id, outcome }
                 }
+                Ok(_) => NodeMessage::Later(Box::new(NewMessage::Extension(bytes))),
                 Err(_) => unreachable!("only `decode` sees foreign bytes, and it checks them"),
             },
             message => NodeMessage::Later(Box::new(message)),

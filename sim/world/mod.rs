@@ -29,6 +29,7 @@ pub mod methods {
     pub(crate) use crate::world::expansion::ExpansionExt as _;
     pub(crate) use crate::world::frontend::ReplicaReadsExt as _;
     pub(crate) use crate::world::large_objects::LargeObjectsExt as _;
+    pub(crate) use crate::world::leases::carried_times::CarriedTimesExt as _;
     pub(crate) use crate::world::quota::QuotaExt as _;
     pub(crate) use crate::world::range_damage::RangeDamageExt as _;
     pub(crate) use crate::world::reads::ReadsExt as _;
@@ -77,7 +78,9 @@ use quorate_dst::timed::Demand;
 use quorate_dst::world::client::Open;
 use quorate_dst::world::{Application, CallKind, Checkers, Ending, Probe, Slot, Stage};
 use quorate_engine::core::action::RequestResult;
+use quorate_engine::core::events::Event;
 use quorate_engine::io::MemDisk;
+use quorate_raft::Note;
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -402,6 +405,10 @@ impl Application for Etcd {
             Effect::Extension(KvEffect::AutoCompaction(group, progress)) => {
                 world.compacts(m, group, &progress)?
             }
+            Effect::Report(Event::Raft(group, Note::TransferStarted { to })) => {
+                world.app.leases.lease_restarts.on_transfer(group, to);
+                return Ok(Some(effect));
+            }
             Effect::Wake(group) => world.pump_group(m, group)?,
             Effect::Root(ref root) => {
                 for (group, _) in root.catalogue.left_by(world.slots[m].node) {
@@ -423,7 +430,8 @@ impl Application for Etcd {
         match LeaseMessage::decode(bytes).ok()? {
             LeaseMessage::Request { group, .. }
             | LeaseMessage::Renew { group, .. }
-            | LeaseMessage::Reply { group, .. } => Some(group),
+            | LeaseMessage::Reply { group, .. }
+            | LeaseMessage::Times { group, .. } => Some(group),
         }
     }
 
@@ -523,6 +531,7 @@ impl Application for Etcd {
             Stage::AfterPowerLoss => {
                 world.watchers_catch_up()?;
                 world.check_converted()?;
+                world.sample_carried_times()?;
                 world.check_lease_expiry()?;
                 world.check_history_compacted()?;
             }

@@ -104,6 +104,10 @@ impl SelfTested for Etcd {
             world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
             world.wait_for_lease_expiry()
         });
+        with_corrupted_observation::<Etcd>("lease-carried", |world| {
+            wait_until_converged(world)?;
+            world.check_times_are_carried(G)
+        });
         with_corrupted_observation::<Etcd>("watch-feed", |world| later(world, SECOND));
         with_corrupted_observation::<Etcd>("watch-stalled", |world| {
             later(world, SECOND)?;

@@ -8,6 +8,7 @@ mod divergence;
 mod eviction;
 mod full_disk;
 mod large_commands;
+mod lease_transfers;
 mod quarantine;
 mod races;
 mod range_repair;

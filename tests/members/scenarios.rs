@@ -223,10 +223,9 @@ fn a_new_leader_gives_leases_their_full_time() {
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     grant(&mut cluster, leader, 5);
     cluster.run(4_000);
-    let to = cluster.others(leader)[0];
-    let token = cluster.ask(leader, |token| Action::Transfer { group: ROOT, token, to });
-    assert_eq!(cluster.wait(token), Ok(Answer::Transferred));
-    assert_eq!(cluster.leader(ROOT), Some(to));
+    cluster.crash(leader);
+    cluster.run_until("an election", 5_000, |it| it.leader(ROOT).is_some());
+    let to = cluster.leader(ROOT).unwrap();
     cluster.run(4_800);
     assert_eq!(cluster.view(to, ROOT).leases().unwrap().len(), 1);
     cluster.run(2_500);

@@ -237,6 +237,7 @@ impl CoreHooks<Keyspace> for KvExtension {
     }
 
     fn on_scan(core: &mut Core, group: GroupId) {
+        leases::forget_outdated_times(core, group);
         leases::expire(core, group);
         leases::checkpoint(core, group);
         compactor::compact_history(core, group);
@@ -252,13 +253,19 @@ impl CoreHooks<Keyspace> for KvExtension {
         leases::leadership_changed(core, group, is_leader);
     }
 
+    fn on_transfer(core: &mut Core, group: GroupId, to: Option<NodeId>) {
+        leases::transfer_changed(core, group, to);
+    }
+
     fn on_changes(core: &mut Core, group: GroupId, changes: Changes, is_snapshot: bool) {
         let now = core.now_ms();
-        let state = &mut core.group_mut(group).extension;
+        let entry = core.group_mut(group);
+        let applied = entry.applied();
+        let state = &mut entry.extension;
         (state.revision, state.compacted) = (changes.revision, changes.compact_revision);
         state.skipped = changes.skipped;
         let has_lease_changes = !changes.lease_changes.is_empty();
-        state.leases.apply(changes.lease_changes, is_snapshot, now);
+        state.leases.apply(changes.lease_changes, applied, is_snapshot, now);
         if let Some(done) =
             state.compactor.as_mut().and_then(|compactor| compactor.compacted(now, state.compacted))
         {

@@ -1,7 +1,8 @@
-//! The messages with which a follower forwards lease requests to the leader.
+//! The messages with which a follower forwards lease requests to the leader, and with which a leader
+//! passes the leases' remaining times to its successor.
 
-use super::types::limits::RENEWAL_BATCH_MAX;
-use super::types::{GroupId, LeaseId, RequestId};
+use super::types::limits::{LEASE_TIMES_PER_MESSAGE_MAX, RENEWAL_BATCH_MAX};
+use super::types::{GroupId, LeaseId, LogIndex, RequestId, Term};
 use bytes::BufMut;
 use bytes::{Bytes, BytesMut};
 use quorate_engine::codec::encoding::{Encoding, List, Nested, Zigzag};
@@ -22,6 +23,45 @@ pub enum LeaseMessage {
     Renew { group: GroupId, id: RequestId, leases: Arc<[LeaseId]> },
     /// The reply to the request `id`.
     Reply { group: GroupId, id: RequestId, outcome: LeaseOutcome },
+    /// From a leader that its own transfer has deposed, to the transfer's target.
+    #[doc(hidden)]
+    Times { group: GroupId, times: LeaseTimes },
+}
+
+/// The time that some leases had left when a leader began to transfer its leadership.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseTimes {
+    /// The term that has ended.
+    pub term: Term,
+    /// The times reflect the log up to this index.
+    pub applied: LogIndex,
+    pub left_ms: Vec<(LeaseId, u64)>,
+}
+
+impl LeaseTimes {
+    fn put(&self, out: &mut BytesMut) {
+        put_varint(out, self.term.0);
+        put_varint(out, self.applied.0);
+        put_varint(out, self.left_ms.len() as u64);
+        for (lease, left_ms) in &self.left_ms {
+            put_zigzag(out, lease.0);
+            put_varint(out, *left_ms);
+        }
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<LeaseTimes, DecodeError> {
+        let term = Term(r.varint("term")?);
+        let applied = LogIndex(r.varint("applied index")?);
+        let count = r.count(2, "number of leases")?;
+        if count > LEASE_TIMES_PER_MESSAGE_MAX {
+            return Err(r.error("number of leases"));
+        }
+
+        let read_time = |_| Ok((LeaseId(r.zigzag("lease")?), r.varint("time left")?));
+        let left_ms = (0..count).map(read_time).collect::<Result<_, DecodeError>>()?;
+        Ok(LeaseTimes { term, applied, left_ms })
+    }
 }
 
 /// The leader's answer to a forwarded keepalive or TTL request.
@@ -55,6 +95,7 @@ wire_table! {
 // `LeaseMessage` has no table, because `Request` and `Renew` share a tag and differ in a later byte.
 const REQUEST: u8 = EXTENSION_TAGS[0];
 const REPLY: u8 = EXTENSION_TAGS[1];
+const TIMES: u8 = EXTENSION_TAGS[2];
 /// Takes the place of a request's `renew` flag if more leases follow.
 const MORE_LEASES: u8 = 2;
 
@@ -66,30 +107,42 @@ impl LeaseMessage {
             LeaseMessage::Request { .. } => ClusterVersion::V1,
             LeaseMessage::Renew { .. } => ClusterVersion::V4,
             LeaseMessage::Reply { outcome, .. } => outcome.since(),
+            LeaseMessage::Times { .. } => ClusterVersion::V6,
         }
     }
 
     /// Encodes the message for `NodeMessage::Extension`.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        let (LeaseMessage::Request { group, id, .. }
-        | LeaseMessage::Renew { group, id, .. }
-        | LeaseMessage::Reply { group, id, .. }) = self;
-        out.put_u8(if matches!(self, LeaseMessage::Reply { .. }) { REPLY } else { REQUEST });
-        put_varint(&mut out, group.0);
-        put_request(&mut out, *id);
+        let mut put_head = |tag, group: &GroupId, id: Option<&RequestId>| {
+            out.put_u8(tag);
+            put_varint(&mut out, group.0);
+            if let Some(id) = id {
+                put_request(&mut out, *id);
+            }
+        };
+
         match self {
-            LeaseMessage::Request { lease, renew, .. } => {
+            LeaseMessage::Request { group, id, lease, renew } => {
+                put_head(REQUEST, group, Some(id));
                 put_zigzag(&mut out, lease.0);
                 put_bool(&mut out, *renew);
             }
-            LeaseMessage::Renew { leases, .. } => {
+            LeaseMessage::Renew { group, id, leases } => {
+                put_head(REQUEST, group, Some(id));
                 put_zigzag(&mut out, leases[0].0);
                 out.put_u8(MORE_LEASES);
                 put_varint(&mut out, leases.len() as u64 - 1);
                 leases[1..].iter().for_each(|lease| put_zigzag(&mut out, lease.0));
             }
-            LeaseMessage::Reply { outcome, .. } => Nested::put(outcome, &mut out),
+            LeaseMessage::Reply { group, id, outcome } => {
+                put_head(REPLY, group, Some(id));
+                Nested::put(outcome, &mut out);
+            }
+            LeaseMessage::Times { group, times } => {
+                put_head(TIMES, group, None);
+                times.put(&mut out);
+            }
         }
         out.freeze()
     }
@@ -98,13 +151,13 @@ impl LeaseMessage {
     pub fn decode(bytes: &Bytes) -> Result<LeaseMessage, DecodeError> {
         let r = &mut Reader::new(bytes);
         let tag = r.u8("kind of lease message")?;
-        let (group, id) = (GroupId(r.varint("group")?), read_request(r)?);
+        let group = GroupId(r.varint("group")?);
         let message = match tag {
-            REQUEST => match (LeaseId(r.zigzag("lease")?), r.u8("keepalive")?) {
-                (lease, flag @ (0 | 1)) => {
+            REQUEST => match (read_request(r)?, LeaseId(r.zigzag("lease")?), r.u8("keepalive")?) {
+                (id, lease, flag @ (0 | 1)) => {
                     LeaseMessage::Request { group, id, lease, renew: flag == 1 }
                 }
-                (first, MORE_LEASES) => {
+                (id, first, MORE_LEASES) => {
                     let more = Batch::read(r, "lease")?.into_iter().map(LeaseId);
                     LeaseMessage::Renew {
                         group,
@@ -114,7 +167,12 @@ impl LeaseMessage {
                 }
                 _ => return Err(r.error("keepalive")),
             },
-            REPLY => LeaseMessage::Reply { group, id, outcome: Nested::read(r, "outcome")? },
+            REPLY => LeaseMessage::Reply {
+                group,
+                id: read_request(r)?,
+                outcome: Nested::read(r, "outcome")?,
+            },
+            TIMES => LeaseMessage::Times { group, times: LeaseTimes::read(r)? },
             _ => return Err(r.error("kind of lease message")),
         };
         r.finish()?;
@@ -153,7 +211,10 @@ mod tests {
             LeaseOutcome::Unconfirmed,
         ]
         .map(|outcome| LeaseMessage::Reply { group, id, outcome });
+        let left_ms = vec![(LeaseId(-1), 0), (LeaseId(7), u64::MAX)];
+        let times = LeaseTimes { term: Term(4), applied: LogIndex(900), left_ms };
         for message in replies.into_iter().chain([
+            LeaseMessage::Times { group, times },
             LeaseMessage::Renew { group, id, leases: [LeaseId(-1), LeaseId(7)].into() },
             LeaseMessage::Request { group, id, lease: LeaseId(i64::MIN), renew: true },
         ]) {

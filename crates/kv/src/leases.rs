@@ -8,7 +8,8 @@
 //! it arrives, which is safe because a TTL is only a lower bound. And expiry runs late by as long as
 //! keepalives have waited, which also protects those that are queued behind them on their streams.
 
-use super::lease_messages::{LeaseMessage, LeaseOutcome};
+use super::lease_handover::{self, Clock, Handover};
+use super::lease_messages::{LeaseMessage, LeaseOutcome, LeaseTimes};
 use super::lessor::{Lessor, Renewal};
 use super::mvcc::LeaseChange;
 use super::types::command::LeaseLeader;
@@ -44,6 +45,7 @@ pub(super) struct GroupLeases {
     checkpoint_seq: Option<u64>,
     /// For each lease, the latest proposal that clears its checkpoint for a peer's keepalive.
     clearing: BTreeMap<LeaseId, u64>,
+    handover: Handover,
 }
 
 /// When a keepalive arrived, and its leases.
@@ -100,9 +102,16 @@ impl GroupLeases {
         self.timers_start_at
     }
 
-    /// Passes applied lease changes to the lessor. If they come from a Raft snapshot, they replace
-    /// all known leases.
-    pub fn apply(&mut self, changes: Vec<LeaseChange>, is_snapshot: bool, now_ms: u64) {
+    /// Passes the lease changes up to the index `applied` to the lessor. If they come from a Raft
+    /// snapshot, they replace all known leases.
+    pub fn apply(
+        &mut self,
+        changes: Vec<LeaseChange>,
+        applied: LogIndex,
+        is_snapshot: bool,
+        now_ms: u64,
+    ) {
+        self.lessor.set_applied(applied);
         if is_snapshot {
             self.lessor.clear();
             self.has_source = false;
@@ -113,6 +122,7 @@ impl GroupLeases {
             }
             if let LeaseChange::HasSource(has_source) = change {
                 self.has_source = has_source;
+                self.handover.forget();
                 if self.lessor.is_promoted() {
                     self.lessor.demote();
                     self.timers_start_at = Some(LogIndex::ZERO);
@@ -256,8 +266,8 @@ pub(super) fn retry_in_new_term(core: &mut Core, group: GroupId) {
     }
 }
 
-/// Handles a lease message from a peer: either a forwarded request, or the leader's reply to a
-/// request that this member forwarded. A message that cannot be decoded is treated as lost.
+/// Handles a lease message from a peer: a forwarded request, the leader's reply to a request that this
+/// member forwarded, or a predecessor's times. A message that cannot be decoded is treated as lost.
 pub(super) fn message_received(core: &mut Core, from: NodeId, message: &Bytes) {
     let (group, id, ids, renew) = match LeaseMessage::decode(message) {
         Ok(LeaseMessage::Request { group, id, lease, renew }) => (group, id, [lease].into(), renew),
@@ -265,6 +275,7 @@ pub(super) fn message_received(core: &mut Core, from: NodeId, message: &Bytes) {
         Ok(LeaseMessage::Reply { id, outcome, .. }) if id == core.request_id(id.seq) => {
             return answer(core, id.seq, outcome);
         }
+        Ok(LeaseMessage::Times { group, times }) => return times_received(core, group, times),
         Ok(LeaseMessage::Reply { .. }) | Err(_) => return,
     };
     let asker = LeaseAsker::There(from, id);
@@ -442,8 +453,43 @@ fn answer(core: &mut Core, seq: u64, outcome: LeaseOutcome) {
     core.finish(seq, Ok(Answer::Extension(answer)));
 }
 
+/// Records that this leader has begun to transfer the group to a member, or has given that up.
+pub(super) fn transfer_changed(core: &mut Core, group: GroupId, to: Option<NodeId>) {
+    let now = core.now_ms();
+    let term = core.group_mut(group).soft().term;
+    leases(core, group).handover.set_transfer(to, term, now);
+}
+
+/// Sends the remaining times to the target of the transfer that has ended this member's term, if any.
+fn hand_over(core: &mut Core, group: GroupId) {
+    let now = core.now_ms();
+    let applied = core.group_mut(group).applied();
+    let state = leases(core, group);
+    let horizon_ms = state.expiry_horizon_ms(now);
+    if let Some((to, times)) = state.handover.end_transfer(&state.lessor, applied, horizon_ms) {
+        lease_handover::send(core, group, to, &times);
+    }
+}
+
+fn times_received(core: &mut Core, group: GroupId, times: LeaseTimes) {
+    let Some(term) = core.group(group).map(|entry| entry.soft().term) else { return };
+    let clock = Clock::of(core);
+    let state = leases(core, group);
+    state.handover.receive(times, term, &mut state.lessor, clock);
+}
+
+/// Drops a predecessor's times once the transfer to this member has failed.
+pub(super) fn forget_outdated_times(core: &mut Core, group: GroupId) {
+    let entry = core.group_mut(group);
+    let soft = entry.soft();
+    let is_led_by_other = !soft.leader.is_none() && !entry.leads();
+    entry.extension.leases.handover.forget_outdated(soft.term, is_led_by_other);
+}
+
 /// Stops the lease timers, and on a new leader arranges for them to restart.
 pub(super) fn leadership_changed(core: &mut Core, group: GroupId, is_leader: bool) {
+    hand_over(core, group);
+
     let leads_from = core.replica(group).and_then(|replica| replica.leads_from());
     let state = leases(core, group);
     state.lessor.demote();
@@ -463,9 +509,11 @@ pub(super) fn start_timers(core: &mut Core, group: GroupId) {
         && !entry.extension.leases.has_source
         && core.root().catalogue.phase(group) == Phase::Serving
     {
+        let (term, clock) = (entry.soft().term, Clock::of(core));
         let state = leases(core, group);
         state.timers_start_at = None;
         state.lessor.promote(now, grace);
+        state.handover.on_timers_started(term, &mut state.lessor, clock);
     }
 }
 
@@ -477,7 +525,7 @@ fn leadership(core: &Core, group: GroupId) -> Option<LeaseLeader> {
 }
 
 /// Proposes revoking the expired leases. The proposal carries this leader's term, and has no effect
-/// if it enters the log in a later term, because a new leader restarts all lease timers.
+/// if it enters the log in a later term, because a new leader may have renewed them.
 pub(super) fn expire(core: &mut Core, group: GroupId) {
     let Some(leader) = leadership(core, group) else { return };
     forget_repeated(core, group);
@@ -488,6 +536,7 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
         // applied.
         let state = leases(core, group);
         state.lessor.demote();
+        state.handover.forget();
         state.timers_start_at = Some(last);
         return;
     }

@@ -6,7 +6,8 @@
 //! of previous terms, it restarts every lease with the full or checkpointed TTL. It adds one
 //! election timeout, because the old leader may have acknowledged keepalives for that long. A
 //! deposed leader cannot extend a lease, because a leader confirms its leadership after each
-//! keepalive arrives and before acknowledging it.
+//! keepalive arrives and before acknowledging it. After a planned transfer, the old leader says how much
+//! time each lease had left, and the new one shortens its timers (`lease_handover`).
 //!
 //! A lease always expires eventually: expired leases are revoked through the Raft log in batches,
 //! and lost revocations are retried. A lease cannot be renewed while its revocation is pending.
@@ -40,6 +41,9 @@ struct Lease {
     /// When the lease was last granted, renewed or checkpointed, or its timer was restarted. The
     /// interval until its next TTL checkpoint counts from this time.
     counted_ms: u64,
+    /// This member's applied index when the lease was last granted or renewed, or its checkpoint was
+    /// cleared. A leader that has applied less may not know of that.
+    extended_at: LogIndex,
 }
 
 impl Lease {
@@ -60,6 +64,7 @@ pub struct Lessor {
     /// All leases ordered by deadline. Empty unless this member leads.
     deadlines: BTreeSet<(u64, LeaseId)>,
     leading: bool,
+    applied: LogIndex,
     revokes: Vec<Revoke>,
     /// The leases with a TTL checkpoint that was proposed and may not be applied yet. A lease has at most
     /// one, or the first to be applied would hide the second from a keepalive.
@@ -154,6 +159,11 @@ impl Lessor {
         self.checkpointing.clear();
     }
 
+    /// Records the index of a batch of applied entries. Call this before passing on their changes.
+    pub(super) fn set_applied(&mut self, applied: LogIndex) {
+        self.applied = applied;
+    }
+
     /// Records an applied grant, revocation or TTL checkpoint.
     pub fn changed(&mut self, change: LeaseChange, now_ms: u64) {
         match change {
@@ -164,6 +174,7 @@ impl Lessor {
                     deadline_ms: now_ms.saturating_add(seconds_to_ms(ttl_seconds)),
                     revoking: None,
                     counted_ms: now_ms,
+                    extended_at: self.applied,
                 };
                 let before = self.leases.insert(id, lease);
                 self.deadline_moved(id, before.map(|lease| lease.deadline_ms), lease.deadline_ms);
@@ -180,6 +191,8 @@ impl Lessor {
                     lease.remaining_seconds = remaining_seconds.max(0);
                     if remaining_seconds > 0 {
                         self.checkpointing.remove(&id);
+                    } else {
+                        lease.extended_at = self.applied;
                     }
                     if remaining_seconds <= 0 && lease.revoking.is_none() {
                         let (before, ttl) = (lease.deadline_ms, seconds_to_ms(lease.ttl_seconds));
@@ -214,8 +227,25 @@ impl Lessor {
         // includes a checkpoint that is proposed but not yet applied.
         let checkpointed = lease.remaining_seconds > 0 || self.checkpointing.contains(&id);
         lease.counted_ms = now_ms;
+        lease.extended_at = self.applied;
         self.deadline_moved(id, Some(before), after);
         Renewal::Renewed { ttl_seconds, checkpointed }
+    }
+
+    /// Returns the milliseconds from `at_ms` until each running timer is due, earliest first.
+    pub(super) fn times_left(&self, at_ms: u64) -> impl Iterator<Item = (LeaseId, u64)> {
+        self.deadlines.iter().map(move |&(deadline_ms, id)| (id, deadline_ms.saturating_sub(at_ms)))
+    }
+
+    /// Brings a timer forward to the deadline of the previous leader, which had applied the log up to
+    /// `applied`. It keeps a timer that was extended later. That includes each renewal by this leader,
+    /// whose timers start only after an entry of its own term.
+    pub(super) fn shorten(&mut self, id: LeaseId, deadline_ms: u64, applied: LogIndex) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        if lease.extended_at <= applied && deadline_ms < lease.deadline_ms {
+            let before = std::mem::replace(&mut lease.deadline_ms, deadline_ms);
+            self.deadline_moved(id, Some(before), deadline_ms);
+        }
     }
 
     /// Returns whether a revocation of the lease is pending.

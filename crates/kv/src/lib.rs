@@ -16,6 +16,7 @@ mod compat;
 pub mod deletions;
 mod effect;
 mod extension;
+mod lease_handover;
 pub mod lease_messages;
 pub mod leases;
 pub mod lessor;

@@ -1,5 +1,6 @@
 //! Checks the lease timers of each leader, before a wrong one can end a lease early.
 
+pub mod carried_times;
 mod lease_restarts;
 mod lease_timers;
 mod suspended_leases;
@@ -106,7 +107,7 @@ impl Etcd {
             let has_full_ttl = !has_checkpoints && checkpointed.is_none();
             if let Some(deadline_ms) = lessor.deadline_ms(id).filter(|_| has_full_ttl) {
                 self.leases.lease_restarts.check(
-                    group,
+                    (slot.node, group),
                     status.term,
                     (id, ttl_seconds),
                     deadline_ms,

@@ -3,6 +3,7 @@
 use super::codec::{Value, complete, computed, decode, encode, hex};
 use super::{assert_none, lines_by_version, source};
 use bytes::Bytes;
+use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::types::NodeId;
 use quorate_engine::transport::frame::Greeting;
 use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
@@ -88,6 +89,17 @@ fn with_recorded_names(text: &str) -> String {
     RENAMED.iter().fold(text.to_string(), |text, &(current, old)| text.replace(current, old))
 }
 
+/// Returns `value` as the samples show it. The recording codec leaves newer lease messages encoded.
+fn describe(value: &Value) -> String {
+    let debug = format!("{value:?}");
+    if !debug.starts_with("Node(Later(Extension(") {
+        return with_recorded_names(&debug);
+    }
+
+    let message = LeaseMessage::decode(&Bytes::copy_from_slice(&encode(value)));
+    format!("Node({:?})", message.expect("the codec has checked it"))
+}
+
 fn unhex(text: &str) -> Bytes {
     let digits = text.trim_matches(['[', ']']);
     let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits");
@@ -121,7 +133,7 @@ fn recorded_bytes_keep_their_meaning_and_their_version() {
             problems.push(format!("{label}: {bytes} no longer decodes"));
             continue;
         };
-        if with_recorded_names(&format!("{value:?}")) != debug {
+        if describe(&value) != debug {
             problems.push(format!("{label}: {bytes} was\n  {debug}\nand is now\n  {value:?}"));
         }
         if hex(&encode(&value)) != bytes {

@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::{BoxedStrategy, Strategy};
 
 /// The tags (first bytes) that are reserved for messages of the state machine's extension.
-pub const EXTENSION_TAGS: [u8; 2] = [5, 6];
+pub const EXTENSION_TAGS: [u8; 3] = [5, 6, 23];
 
 /// The payload of one frame between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ pub enum NodeMessage {
     ReplicaDiffers { member: NodeId },
 }
 
-// Tags are never reused, and 5 and 6 are `EXTENSION_TAGS`.
+// Tags are never reused, and 5, 6 and 23 are `EXTENSION_TAGS`.
 wire_table! {
     enum NodeMessage {
         1 => Raft(messages: List<Nested, 8>), since ClusterVersion::V1;

@@ -30,6 +30,11 @@ pub const ORDER_BYTES_MAX: usize = 64 << 20;
 /// Maximum unsent bytes on all watch streams together. Beyond it, watchers become unsynced and
 /// catch up from the stored history.
 pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
+/// Maximum leases of one keyspace whose remaining times a transfer of the leadership carries. It bounds
+/// the time that both cores spend on them, and their share of the send queue.
+pub(crate) const CARRIED_LEASES_MAX: usize = 100_000;
+/// Maximum leases in one message of such a transfer. Each takes at most 20 bytes.
+pub(crate) const LEASE_TIMES_PER_MESSAGE_MAX: usize = 10_000;
 /// Maximum watchers on one stream. The limit bounds latency: an event must be delivered to all
 /// matching watchers before the next event can be.
 pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;

@@ -92,6 +92,8 @@ impl<M: StateMachine> Core<M> {
             Note::Campaign { pre: false, .. } | Note::VoteGranted { pre: false, .. } => {
                 self.positions.note_vote()
             }
+            Note::TransferStarted { to } => M::Extension::on_transfer(self, group, Some(to)),
+            Note::TransferAborted { .. } => M::Extension::on_transfer(self, group, None),
             _ => {}
         }
         self.emit(Effect::Report(Event::Raft(group, note)));
