@@ -83,6 +83,7 @@ pub(crate) impl World {
         for &group in &groups {
             self.delete_everything(group)?;
         }
+        self.check_sizes_are_known()?;
         for m in 0..self.slots.len() {
             self.defragment(m);
         }

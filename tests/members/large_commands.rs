@@ -2,7 +2,7 @@
 
 use super::*;
 use quorate::kv::Effect;
-use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerJob};
+use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreJob;
 
 const LARGE: GroupId = GroupId(2);
@@ -84,6 +84,28 @@ fn a_checkpoint_and_a_crash_during_a_large_deletion_leave_no_part_of_it() {
     cluster.run(3_000);
     assert_eq!(cluster.view(id, LARGE).revision(), revision + 1);
     let report = cluster.applier(id).store().verify().unwrap();
+    assert!(report.is_clean(), "{report:?}");
+}
+
+#[test]
+fn a_defragmentation_goes_on_beside_a_large_deletion() {
+    let (mut cluster, _) = about_to_delete();
+    let now_ms = cluster.now_ms();
+    step(&mut cluster);
+    worker(&mut cluster).add(ApplyWorkerJob::Defragment);
+
+    let mut defragmentation_steps = 0;
+    while worker(&mut cluster).applier.has_unfinished_command(LARGE) {
+        let next = worker(&mut cluster).next(now_ms);
+        defragmentation_steps += u32::from(matches!(next, Some(ApplyWorkerStep::Defragment)));
+        step(&mut cluster);
+    }
+    assert!(defragmentation_steps >= 3, "{defragmentation_steps} steps");
+
+    while worker(&mut cluster).applier.is_defragmenting() {
+        step(&mut cluster);
+    }
+    let report = worker(&mut cluster).applier.store().verify().unwrap();
     assert!(report.is_clean(), "{report:?}");
 }
 

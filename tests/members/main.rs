@@ -7,6 +7,7 @@ mod compressed_writes;
 mod divergence;
 mod eviction;
 mod full_disk;
+mod idle_keyspaces;
 mod large_commands;
 mod lease_transfers;
 mod quarantine;

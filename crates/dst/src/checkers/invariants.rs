@@ -101,6 +101,8 @@ rules! {
     "publication-order": "a group's batch is published, with its view first, before the group is lent or published again",
     "told-too-early": "a response is sent only after its events were published to watchers and the core has acted on the change",
     "restless": "an idle member checkpoints its applied state and removes compacted versions, and any member shrinks an oversized store file",
+    "work-starved": "a defragmentation gets its steps, however closely the checkpoints follow each other",
+    "size-forgotten": "the core learns how much space a compaction or a checkpoint has left a group using, although no entry follows",
     "sleepless": "an idle non-root group quiesces on all of its members",
     "overslept": "a quiesced group elects a new leader when its leader is lost, even if it receives no requests",
     "copy-dropped": "a replica is never deleted while its member is in the group's configuration",

@@ -92,6 +92,7 @@ impl<A: Application> World<A> {
         })?;
         let goal = format!("background work ({})", pending.unwrap_or_default());
         waited.or_fail(rule!("restless"), &goal)?;
+        self.check_sizes_are_known()?;
         for &m in &members {
             // Check the WAL's size only if the WAL is idle. A busy one is checked when it finishes
             // its work.

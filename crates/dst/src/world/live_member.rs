@@ -163,6 +163,8 @@ pub struct Live<M: StateMachine> {
     pub full_check_at_us: u64,
     /// Bytes of B-tree nodes that compaction has changed since a checkpoint last began.
     pub dirtied_by_compaction: u64,
+    /// The checkpoints that have ended since the last step of a defragmentation that could go on.
+    pub checkpoints_since_defragmenting: u32,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
     /// The number of threads that share the apply worker.
@@ -297,6 +299,7 @@ impl<M: StateMachine> Live<M> {
             is_iteration_end_due: false,
             full_check_at_us: 0,
             dirtied_by_compaction: 0,
+            checkpoints_since_defragmenting: 0,
             roots: Default::default(),
             apply_threads,
             applying: Vec::new(),

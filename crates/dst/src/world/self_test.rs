@@ -455,6 +455,14 @@ fn space_and_idle<A: SelfTested>() {
             world.check_idle_cluster()
         });
     }
+    with_corrupted_observation::<A>("work-starved", |world| {
+        world.defragment(0);
+        later(world, SECOND)
+    });
+    with_corrupted_observation::<A>("size-forgotten", |world| {
+        wait_until_converged(world)?;
+        world.check_sizes_are_known()
+    });
     for rule in ["copy-dropped", "misplaced"] {
         with_corrupted_observation::<A>(rule, |world| {
             Rc::make_mut(&mut world.plan).faults.insert(Fault::MoveGroup, true);

@@ -278,6 +278,13 @@ impl<A: Application> World<A> {
             _ => None,
         };
         let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
+        // A request replaces an automatic defragmentation, and waits for checkpoints of its own.
+        if matches!(
+            step,
+            Some(ApplyWorkerStep::Defragment | ApplyWorkerStep::Job(ApplyWorkerJob::Defragment))
+        ) {
+            self.live(m).checkpoints_since_defragmenting = 0;
+        }
         if let Some(group) = compacted {
             self.check_compaction_waits(m)?;
             if self.live(m).applier().compaction(group).is_converting {
@@ -315,6 +322,7 @@ impl<A: Application> World<A> {
                 self.report.coverage.reached("large-command-with-checkpoint");
             }
             self.check_shrinks(m)?;
+            self.check_defragments(m)?;
         }
         self.hand_over(m, effects, (before, took_steps), None)
     }

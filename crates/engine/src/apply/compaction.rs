@@ -148,7 +148,7 @@ impl<M: StateMachine> Applier<M> {
         self.dirtied.background_bytes() >= self.background_bytes_max().max(1)
     }
 
-    fn background_bytes_max(&self) -> u64 {
+    pub(super) fn background_bytes_max(&self) -> u64 {
         match self.is_checkpoint_postponed() {
             // A checkpoint is waiting for disk space, and more compaction is the only way to make
             // it smaller. So let compaction continue until its dirty pages fill the cache.

@@ -173,10 +173,16 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns whether `defragment_step` has work to do now. It has none while the defragmentation
-    /// is waiting for a checkpoint or a compaction, which the apply worker runs as separate steps.
+    /// is waiting for a checkpoint, a compaction or a large command, which the apply worker runs as separate
+    /// steps.
     pub fn has_defragment_step(&self) -> bool {
-        let may_run = |_: &_| !self.is_frozen() && !self.has_unfinished_commands();
-        let Some(running) = self.defragmentation.as_ref().filter(may_run) else { return false };
+        let Some(running) = &self.defragmentation else { return false };
+        // In the middle of a large command, checkpoints write the group's trees from before it.
+        let is_amid_command = |group| self.has_unfinished_command(group);
+        if self.is_frozen() || self.group_to_relocate().is_some_and(is_amid_command) {
+            return false;
+        }
+
         if self.is_checkpoint_postponed() {
             // A checkpoint is waiting for disk space. In this state, the next defragmentation step
             // would abandon the defragmentation. Delay that step while compactions are running,
@@ -192,7 +198,11 @@ impl<M: StateMachine> Applier<M> {
             Phase::Settling(until) => {
                 self.checkpoints >= *until || (self.running.is_none() && !self.checkpoint_wanted)
             }
-            Phase::Moving { .. } => self.running.is_none() && !self.checkpoint_wanted,
+            // Others may want a checkpoint all the time, so only its own dirty pages make it wait for one.
+            Phase::Moving { .. } => {
+                let has_room = self.dirtied.defragmentation < self.background_bytes_max();
+                self.running.is_none() && (has_room || !self.checkpoint_wanted)
+            }
             Phase::Lent { .. } => false,
         }
     }

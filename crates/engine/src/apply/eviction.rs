@@ -75,7 +75,11 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether `evict` has groups to examine.
     pub fn is_eviction_due(&self, now_ms: u64) -> bool {
         let is_round_due = self.groups.len() > 1 && now_ms >= self.eviction.due_ms;
-        self.running.is_none() && (is_round_due || !self.eviction.round.is_empty())
+        self.running.is_none() && (is_round_due || self.is_in_eviction_round())
+    }
+
+    pub(crate) fn is_in_eviction_round(&self) -> bool {
+        !self.eviction.round.is_empty()
     }
 
     /// Examines a few loaded groups, and evicts those that are unused.

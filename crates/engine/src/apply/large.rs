@@ -185,7 +185,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns whether any group is in the middle of a large command.
-    pub(super) fn has_unfinished_commands(&self) -> bool {
+    pub(crate) fn has_unfinished_commands(&self) -> bool {
         self.unfinished.iter().any(|group| self.has_unfinished_command(*group))
     }
 
@@ -210,10 +210,14 @@ impl<M: StateMachine> Applier<M> {
                 .is_some_and(|unfinished| unfinished.awaits_space)
     }
 
-    /// Tries again to spill the commands that are waiting for disk space.
+    /// Tries again to spill the commands for which a checkpoint or a lack of disk space has prevented that.
     pub(crate) fn retry_spills(&mut self) -> Result<(), StorageError> {
-        let waiting: Vec<_> =
-            self.unfinished.iter().copied().filter(|group| self.awaits_space(*group)).collect();
+        let waiting: Vec<_> = self
+            .unfinished
+            .iter()
+            .copied()
+            .filter(|group| self.has_unfinished_command(*group))
+            .collect();
         waiting.into_iter().try_for_each(|group| self.end_step(group, u64::MAX))
     }
 

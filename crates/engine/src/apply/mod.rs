@@ -92,7 +92,7 @@ struct GroupState<M: StateMachine> {
     group: GroupId,
     machine: M,
     meta: GroupMeta,
-    /// Size of the state machine's trees after the last batch.
+    /// Size of the state machine's trees, as last reported to the core.
     used_bytes: u64,
     /// Replies that are held back until the group's background compaction finishes
     /// (`Outcome::AfterCompaction`).

@@ -69,6 +69,22 @@ impl<M: StateMachine> Applier<M> {
         StoreSpace { reserved_bytes, missing_bytes: self.space.missing_bytes }
     }
 
+    /// Measures a loaded group after something other than an entry has changed it. Returns its size if that
+    /// has changed. The steps of a large command do not count until its batch reports them.
+    pub(crate) fn measure_group(&mut self, group: GroupId) -> Option<u64> {
+        let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none())?;
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+
+        let used_bytes = M::bytes_in_trees(&mut state.machine);
+        (std::mem::replace(&mut state.used_bytes, used_bytes) != used_bytes).then_some(used_bytes)
+    }
+
+    /// Returns the present size of a loaded group's trees, for the simulator to check.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn bytes_in_trees(&mut self, group: GroupId) -> Option<u64> {
+        Some(M::bytes_in_trees(&mut self.groups.get_mut(&group)?.machine))
+    }
+
     /// Updates the disk space settings. If the new settings say that space has become short, this
     /// schedules an empty checkpoint, which frees the pages of the store's older checkpoint.
     pub fn set_space_policy(&mut self, policy: SpacePolicy) {

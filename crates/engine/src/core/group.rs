@@ -37,6 +37,7 @@ pub struct EvictedGroup<M: StateMachine> {
     state_hash: (LogIndex, u64),
     replaced: LogIndex,
     used_bytes: u64,
+    is_nospace_disarmed: bool,
 }
 
 impl<M: StateMachine> Evictable for Group<M> {
@@ -58,6 +59,7 @@ impl<M: StateMachine> Evictable for Group<M> {
 
         let mut entry = Group::new(state);
         entry.extension = M::Extension::load_group(&evicted.extension, is_leader);
+        entry.nospace.is_disarmed = evicted.is_nospace_disarmed;
         entry.hashes.on_applied(applied, state_hash, Vec::new());
         entry
     }
@@ -97,6 +99,7 @@ impl<M: StateMachine> Group<M> {
             state_hash: self.hashes.current(),
             replaced: state.replaced,
             used_bytes: state.used_bytes,
+            is_nospace_disarmed: self.nospace.is_disarmed,
         })
     }
 

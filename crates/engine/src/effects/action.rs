@@ -150,6 +150,9 @@ pub enum Action<M: StateMachine> {
         /// The applied entries whose responses were held back until the compaction finished.
         answered: Vec<AppliedEntry<M>>,
     },
+    /// A compaction or a checkpoint has changed the size of a group's trees.
+    #[doc(hidden)]
+    Resized { group: GroupId, used_bytes: u64 },
     /// Entries were read back from the WAL, as Raft requested.
     EntriesRead {
         /// The group whose log was read.

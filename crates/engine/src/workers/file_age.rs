@@ -84,6 +84,11 @@ impl FileAge {
         self.work_ms = paced / PACED_SLOWDOWN + now_ms.saturating_sub(unpaced_ms);
     }
 
+    /// Returns how long the last checkpoint would have taken at full speed.
+    pub fn work_ms(&self) -> u64 {
+        self.work_ms
+    }
+
     /// Returns when the oldest entry that is not yet checkpointed was applied, or `None` if all
     /// entries are checkpointed.
     pub fn behind_since_ms(&self) -> Option<u64> {

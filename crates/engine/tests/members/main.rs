@@ -2,6 +2,7 @@
 
 mod applier;
 mod apply_threads;
+mod background_turns;
 mod backpressure;
 mod boots;
 mod damage;

@@ -1,5 +1,6 @@
 //! The checks that look at the whole world. `checkers` has those that are only given observations.
 
+mod background;
 mod final_checks;
 mod full_disks;
 pub mod handshake;

@@ -60,7 +60,7 @@ pub struct Pending {
 pub struct NospaceAlarm {
     proposed_ms: Option<u64>,
     /// Whether NOSPACE was disarmed and the group has not grown since.
-    is_disarmed: bool,
+    pub is_disarmed: bool,
     /// Since when an active NOSPACE alarm has been obsolete, for example because space was freed.
     /// Set only if this member is responsible for disarming that alarm.
     obsolete_since_ms: Option<u64>,

@@ -213,6 +213,7 @@ impl<M: StateMachine> Core<M> {
             Action::Compacted { answered } => {
                 answered.into_iter().for_each(|entry| self.answer_applied(entry))
             }
+            Action::Resized { group, used_bytes } => self.on_resized(group, used_bytes),
             Action::CheckpointAwaitsWal => {
                 self.early_apply.on_checkpoint_begun(&self.facts, &mut self.decisions)
             }

@@ -33,6 +33,20 @@ impl<M: StateMachine> Core<M> {
         result
     }
 
+    /// Records a size that no batch reports. A group with an alarm is scanned even while it is quiesced.
+    pub(super) fn on_resized(&mut self, group: GroupId, used_bytes: u64) {
+        if let Some(entry) = self.groups.get_mut(&group) {
+            entry.state.used_bytes = used_bytes;
+        }
+    }
+
+    /// Returns the size that the group's quota is checked against, without loading an evicted group.
+    #[cfg(feature = "inside")]
+    #[doc(hidden)]
+    pub fn used_bytes_of(&self, group: GroupId) -> Option<u64> {
+        self.groups.peek(group, |entry| entry.used_bytes())
+    }
+
     pub(super) fn review_nospace(&mut self, group: GroupId) {
         let entry = self.groups.get_mut(&group).expect("this member hosts the group");
         let pending = Pending {

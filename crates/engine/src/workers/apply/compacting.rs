@@ -46,6 +46,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         step.avoids_disk = !is_urgent && self.pacer.avoids_disk(group, now_ms);
         self.is_compacting = true;
+        self.has_compacted_last = true;
         Ok(Some(self.hold(Work::Compaction { loan, step, budget, part_max }, now_ms)))
     }
 
@@ -64,6 +65,7 @@ impl<M: StateMachine> ApplyWorker<M> {
 
         let (_, mut answered) = self.applier.end_compaction_step(loan, step)?;
         self.publish_view(group, effects);
+        self.report_size(group, effects);
         self.report_pressure(effects);
 
         if before.is_pending()

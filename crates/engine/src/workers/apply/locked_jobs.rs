@@ -22,6 +22,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             ApplyWorkerJob::Install(ready) => {
                 let group = ready.group;
                 let meta = ready.meta.clone();
+                self.busy_ms = now_ms;
                 let installed = match self.applier.install(*ready) {
                     Ok(installed) => installed,
                     Err(error) => {
@@ -63,12 +64,18 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.review_shrinking(now_ms);
                 let (outcome, visited) = self.applier.end_checkpoint(&done)?;
                 self.checkpoint_ended_ms = Some(now_ms);
+                self.busy_ms = now_ms;
                 self.age.checkpoint_ended(now_ms);
+                self.begin_turns(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
 
                 effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
-                visited.into_iter().for_each(|group| self.publish_view(group, effects));
+                for group in visited {
+                    self.publish_view(group, effects);
+                    // A state machine that keeps its state in memory changes its trees only for a checkpoint.
+                    self.report_size(group, effects);
+                }
                 for (group, meta) in outcome.durable {
                     effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
                 }
