@@ -2,12 +2,16 @@
 //! thread.
 
 use crate::member::NodeHandle;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use quorate_kv::types::ApiError;
 use tonic::Status;
 
 /// bcrypt's maximum input length. A longer password would be truncated silently.
 const PASSWORD_BYTES_MAX: usize = 72;
+/// A client's own hash may have this cost, or the member's if that is higher. Each step doubles the time for
+/// which a login occupies a thread, and this one takes about a second.
+const GIVEN_COST_MAX: u32 = 14;
 
 /// Hashes a password with a random salt, and returns the hash in bcrypt's text format.
 pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Bytes, Status> {
@@ -33,6 +37,21 @@ pub fn hash_on_this_thread(password: &str, cost: u32, salt: [u8; 16]) -> Result<
         Ok(parts) => Ok(Bytes::from(parts.format_for_version(bcrypt::Version::TwoA))),
         Err(error) => Err(Status::internal(format!("the password cannot be hashed: {error}"))),
     }
+}
+
+/// Decodes and checks a hash that a client has made. `cost` is that of the member's own hashes.
+pub(crate) fn given_hash(encoded: &str, cost: u32) -> Result<Bytes, Status> {
+    let cost_max = cost.max(GIVEN_COST_MAX);
+    let is_usable = |hash: &String| {
+        hash.parse::<bcrypt::HashParts>().is_ok_and(|it| (4..=cost_max).contains(&it.get_cost()))
+    };
+
+    let hash = BASE64_STANDARD.decode(encoded).ok().and_then(|it| String::from_utf8(it).ok());
+    hash.filter(is_usable).map(Bytes::from).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "quorate: hashedPassword must be a bcrypt hash in base64, with a cost of at most {cost_max}"
+        ))
+    })
 }
 
 /// Returns whether `password` matches `hash`. Without a hash it returns false, but still runs

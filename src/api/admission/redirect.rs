@@ -8,7 +8,7 @@
 //! it spends only a few of a call's attempts. Once a call keeps coming back, the calls of that connection
 //! wait here, as they would with etcd.
 
-use super::require_leader::is_go_client;
+use super::require_leader::{is_go_client, needs_leader};
 use crate::api::rpc_table::{Kind, Rpc};
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::lock;
@@ -60,11 +60,11 @@ pub(crate) fn refusal(rpc: &Rpc, reason: &str) -> Status {
 }
 
 /// Rewords the error of a login that has only met an outage. The client logs in before it reopens a watch,
-/// and closes that for good after any error that it knows as etcd's. Only `no leader` is meant to do so.
-pub(crate) fn reword_failed_login(response: Response<Body>) -> Response<Body> {
+/// and closes that for good after any error that it knows as etcd's. Only `no leader` is meant to do so,
+/// and only if the client `needs_leader`.
+pub(crate) fn reword_failed_login(response: Response<Body>, needs_leader: bool) -> Response<Body> {
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    let is_outage = status.code() == Code::Unavailable
-        && status.message() != Status::from(ApiError::NoLeader).message();
+    let is_outage = status.code() == Code::Unavailable && !(needs_leader && is_no_leader(&status));
 
     match status.message().strip_prefix("etcdserver: ").filter(|_| is_outage) {
         Some(cause) => {
@@ -72,6 +72,25 @@ pub(crate) fn reword_failed_login(response: Response<Body>) -> Response<Body> {
         }
         None => response,
     }
+}
+
+/// Returns whether the call is a write that etcd keeps until there is a leader, and is from the client.
+pub(crate) fn is_patient_write(rpc: &Rpc, headers: &HeaderMap) -> bool {
+    let is_one_command = matches!(rpc.service(), "etcdserverpb.KV" | "etcdserverpb.Auth");
+    is_one_command && !rpc.may_be_repeatable() && is_go_client(headers) && !needs_leader(headers)
+}
+
+/// Rewords the error of a write that has waited for a leader in vain, and so was never proposed. The client
+/// then repeats it until its own deadline, as it does with etcd.
+pub(crate) fn reword_unsent_write(response: Response<Body>) -> Response<Body> {
+    match Status::from_header_map(response.headers()).filter(is_no_leader) {
+        Some(_) => Status::deadline_exceeded("context deadline exceeded").into_http(),
+        None => response,
+    }
+}
+
+fn is_no_leader(status: &Status) -> bool {
+    status.message() == Status::from(ApiError::NoLeader).message()
 }
 
 /// Identifies the attempts of one call: they have the same request and the same deadline.

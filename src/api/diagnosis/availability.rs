@@ -253,7 +253,8 @@ fn service(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diagnosis) {
         Some(why) => {
             ("not-serving", format!("is running, but does not serve requests{place}: {why}"))
         }
-        None if member.full_disk.is_none()
+        None if cluster.has_leader()
+            && member.full_disk.is_none()
             && let Some(outage) = member.report.series("quorate_out_of_service").next() =>
         {
             let why = match outage.label("cause") {

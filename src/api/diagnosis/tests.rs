@@ -219,7 +219,10 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
     ),
     (
         "A disk becomes slow",
-        |all| all[0].export("quorate_member_counts_towards_quorum{Remote=\"1\"} 0"),
+        |all| {
+            let id = all[0].id;
+            all[0].export(&format!("quorate_member_counts_towards_quorum{{Remote=\"{id}\"}} 0"))
+        },
         "not-in-quorum",
         "stop no other member",
     ),

@@ -9,7 +9,9 @@ use super::peeked::Peeked;
 use super::provisional::Provisional;
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
-use crate::api::admission::redirect::{call_key, is_repeated_elsewhere, refusal};
+use crate::api::admission::redirect::{
+    call_key, is_patient_write, is_repeated_elsewhere, refusal, reword_unsent_write,
+};
 use crate::api::admission::require_leader::{has_given_up_on_leader, needs_leader};
 use crate::api::relay_channels::is_withheld;
 use crate::api::routing::detour::Detour;
@@ -91,7 +93,9 @@ impl Services {
             }
         }
 
-        Ok(self.call_here_or_repeat(rpc, request, peeked, in_flight).await)
+        let is_patient = is_patient_write(rpc, request.headers());
+        let response = self.call_here_or_repeat(rpc, request, peeked, in_flight).await;
+        Ok(if is_patient { reword_unsent_write(response) } else { response })
     }
 
     /// A tunnel would be as lossy as the link to the leader, so only the client can avoid that.

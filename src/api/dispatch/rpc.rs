@@ -69,6 +69,7 @@ impl Front {
 
         let is_login = found.is_some_and(|rpc| RPCS[rpc].path.ends_with("/Authenticate"));
         let is_go_login = is_login && is_go_client(request.headers());
+        let login_needs_leader = is_go_login && needs_leader(request.headers());
 
         let mut inner: BoxFuture<_> = match found {
             _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
@@ -77,7 +78,7 @@ impl Front {
         };
 
         if is_go_login {
-            inner = Box::pin(async move { reword_failed_login(inner.await) });
+            inner = Box::pin(async move { reword_failed_login(inner.await, login_needs_leader) });
         }
         if is_detour {
             let node = services.node.clone();

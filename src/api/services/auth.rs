@@ -53,6 +53,14 @@ impl Hasher<'_> {
         self.in_flight.as_ref()?.hashing_turn().await
     }
 
+    /// Returns the hash of `password`, or without one the hash that the client has `given`.
+    async fn hash_or_given(&self, password: String, given: &str) -> Result<Bytes, Status> {
+        match password.is_empty() && !given.is_empty() {
+            true => password::given_hash(given, self.cost),
+            false => self.hash(password).await,
+        }
+    }
+
     async fn hash(&self, password: String) -> Result<Bytes, Status> {
         let _turn = self.turn().await;
         password::hash(self.node, password, self.cost).await
@@ -312,14 +320,14 @@ changes! {
             let password_hash = if r.options.is_some_and(|options| options.no_password) {
                 None
             } else {
-                Some(hasher.hash(r.password).await?)
+                Some(hasher.hash_or_given(r.password, &r.hashed_password).await?)
             };
             AuthCommand::UserAdd { user: r.name, password_hash }
         },
         effect Effect::AddsUser(&r.name);
     user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse:
         |hasher, r| {
-            let password_hash = hasher.hash(r.password).await?;
+            let password_hash = hasher.hash_or_given(r.password, &r.hashed_password).await?;
             AuthCommand::UserChangePassword { user: r.name, password_hash }
         },
         effect Effect::SetsPassword(&r.name);

@@ -127,11 +127,13 @@ async fn a_revoked_member_loses_its_connections_and_its_tunnels() {
     ctl_until_ok(first, &["put", "k", "later"]);
     ctl_until_ok(first, &["--keyspace=team", "put", "k", "later"]);
 
-    assert!(!watch.has_any(&["later"]).await);
+    let event = tokio::time::timeout(Duration::from_secs(3), watch.has_any(&["later"])).await;
+    assert!(event.is_err(), "the watch waits for a host");
     assert_ne!(ctl(third, &["--command-timeout=1s", "put", "planted", "x"]).code, 0);
     assert_eq!(ok(third, &["get", "k", "--consistency=s"]), "");
 
     // With a new certificate, it returns without a restart.
     authority.renew(&pairs[2], &Subject::new("m3", 4));
     wait::until("the member's return", || ctl(third, &["get", "k"]).stdout == "k\nlater\n");
+    assert!(watch.has_any(&["later"]).await);
 }

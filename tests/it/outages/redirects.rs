@@ -95,7 +95,8 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
         check_administrative_calls(&address).await;
 
         let (outcome, attempts) = put_patiently(&address, "timed out").await;
-        assert_eq!(outcome.expect_err("no quorum").message(), "etcdserver: request timed out");
+        let status = outcome.expect_err("no quorum");
+        assert_eq!(status.code(), Code::DeadlineExceeded, "the client repeats an unsent write");
         assert!((9..40).contains(&attempts), "{attempts} attempts");
 
         signal_peers(Signal::CONT);

@@ -1,6 +1,7 @@
 //! Takes rights away from clients that hold tokens and open streams.
 
 mod new_keyspaces;
+mod passwords;
 mod streams;
 mod tokens;
 

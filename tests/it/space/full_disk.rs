@@ -158,10 +158,9 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     for n in 0..80 {
         clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have space");
     }
-    assert_eq!(
-        clients[0].put("more", "v").await.expect_err("the disk is full").message(),
-        EXCEEDED
-    );
+    let forwarded = async || clients[0].put("more", "v").await.ok();
+    let header = wait::until_async("it forwards", forwarded).await.header.expect("a header");
+    assert_ne!(header.member_id, id, "the disk is full");
     assert_eq!(cluster.members[1].ctl().ok(&["alarm", "list"]), "");
     full.wait_for_log(&["NOSPACE on this member", "stopped replicating"]);
     let errors = clients[0].status().await.expect("a status").errors;
@@ -170,13 +169,18 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         "{errors:?}"
     );
     assert!(has_metric(full, "quorate_disk_full{file=\"store\"} 1"));
-    let mut request =
-        tonic::Request::new(tonic::codegen::tokio_stream::pending::<pb::WatchRequest>());
-    request.metadata_mut().insert("hasleader", "true".parse().expect("a header value"));
+    let create =
+        pb::WatchCreateRequest { key: "more".into(), start_revision: 1, ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let mut watches = pb::watch_client::WatchClient::new(crate::harness::channel(&full.client()));
-    let first = async { watches.watch(request).await?.into_inner().message().await };
-    let ended = tokio::time::timeout(WAIT_TIMEOUT, first).await.expect("the watch does not stall");
-    assert_eq!(ended.expect_err("the member gets no events").message(), "etcdserver: no leader");
+    let first_event = async {
+        let stream = watches.watch(tokio_stream::once(pb::WatchRequest { request_union })).await;
+        let mut responses = stream.expect("a stream").into_inner();
+        while responses.message().await.expect("it goes on").expect("it goes on").events.is_empty()
+        {
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, first_event).await.expect("the watch does not stall");
     let file = cluster.dir.path().join("behind.db").display().to_string();
     crate::keyspaces::ctl(full, &["snapshot", "save", &file]).fails("is behind the cluster");
     let diagnosis = std::process::Command::new(crate::harness::server_binary())
@@ -188,7 +192,8 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
 
     std::fs::remove_file(filler).expect("it is there");
     wait::until_async("it accepts writes again", async || {
-        clients[0].put("again", "v").await.is_ok()
+        let header = clients[0].put("again", "v").await.ok().and_then(|it| it.header);
+        header.is_some_and(|it| it.member_id == id)
     })
     .await;
     let (key, range_end) = ("k/".into(), "k0".into());

@@ -19,6 +19,8 @@ pub struct Expired {
     is_query: bool,
     /// Whether back-pressure has kept it from Raft.
     is_throttled: bool,
+    /// Whether it is a write that is in no log, and now never will be.
+    is_unsent: bool,
 }
 
 impl<Q, A> Proposals<Q, A> {
@@ -44,13 +46,15 @@ impl<Q, A> Proposals<Q, A> {
 
             // A command that has first waited as a query keeps that deadline in a later batch.
             let is_early = deadline_ms < request.start_ms + facts.config.request_ms();
+            let is_one_of_batch = is_early && request.batch.is_some();
             return Some(Expired {
                 seq,
-                is_one_of_batch: is_early && request.batch.is_some(),
+                is_one_of_batch,
                 group: request.group,
                 start_ms: request.start_ms,
                 is_query: matches!(request.kind, RequestKind::Query(_)),
                 is_throttled: is_parked_write && self.throttled.contains(&request.group),
+                is_unsent: is_parked_write && !is_one_of_batch,
             });
         }
 
@@ -68,7 +72,7 @@ impl<Q, A> Proposals<Q, A> {
 /// Chooses the error for a timeout, by etcd's heuristic for the likely cause.
 pub fn timeout_error(facts: &Facts, group: &GroupState, expired: Expired) -> Error {
     let start_ms = expired.start_ms;
-    if expired.is_query && !group.has_leader() {
+    if (expired.is_query || expired.is_unsent) && !group.has_leader() {
         return Error::NoLeader;
     }
     if expired.is_throttled {
