@@ -55,6 +55,8 @@ impl Outage {
 pub(super) struct Relayed {
     index: AtomicU64,
     revision: AtomicI64,
+    /// The member that has applied `index`.
+    source: AtomicU64,
 }
 
 impl NodeHandle {
@@ -191,9 +193,23 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Records that a client gets a response from a replica that has applied `index`.
-    pub(crate) fn note_relayed_index(&self, index: u64) {
-        self.slot.frontend.relayed.index.fetch_max(index, Ordering::AcqRel);
+    /// Records that a client gets a response from `source`, which has applied `index`.
+    pub(crate) fn note_relayed_index(&self, source: NodeId, index: u64) {
+        let relayed = &self.slot.frontend.relayed;
+        if relayed.index.fetch_max(index, Ordering::AcqRel) < index {
+            relayed.source.store(source.0, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn relayed_index(&self) -> u64 {
+        self.slot.frontend.relayed.index.load(Ordering::Acquire)
+    }
+
+    /// Returns a member that has the state which this one has passed on and lacks. It can answer a
+    /// serializable read even if it is out of service too.
+    pub(crate) fn source_of_relayed(&self) -> Option<NodeId> {
+        let source = NodeId(self.slot.frontend.relayed.source.load(Ordering::Acquire));
+        (self.relayed_index() > self.applied_index() && self.is_heard(source)).then_some(source)
     }
 
     pub(crate) fn note_relayed_revision(&self, revision: i64) {
@@ -202,7 +218,7 @@ impl NodeHandle {
 
     /// Returns whether this member has passed on a newer state than its replica has.
     pub(crate) fn is_behind_relayed(&self) -> bool {
-        let Relayed { index, revision } = &self.slot.frontend.relayed;
+        let Relayed { index, revision, .. } = &self.slot.frontend.relayed;
         if index.load(Ordering::Acquire) > self.slot.applied().0 {
             return true;
         }

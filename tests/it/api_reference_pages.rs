@@ -45,6 +45,7 @@ const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("quorate_migration_source", &["keyspace", "state"]),
     ("quorate_recurring_delay", &["cause", "peer"]),
     ("quorate_operation_pending", &["operation", "subject"]),
+    ("quorate_out_of_service", &["cause"]),
     ("quorate_peer_duplicate", &["Remote"]),
     ("quorate_peer_refused", &["Remote", "by", "reason"]),
     ("quorate_peer_initial_state_mismatch", &["Remote"]),

@@ -274,6 +274,7 @@ fn a_group_without_a_quorum_is_recovered_from_its_survivor() {
         hosts.split(' ').count() == 3 && ids.iter().all(|id| hosts.contains(id))
     });
     WAIT.until("it takes a write", || it.ask(0, "add a 7") == "7");
+    assert_eq!(it.number(0, "stale-of a"), 7, "the new replica has caught up");
     it.number(0, "add steady 1");
     [3, 4].into_iter().for_each(|member| it.kill(member));
 

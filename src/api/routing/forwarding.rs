@@ -92,12 +92,18 @@ pub(crate) fn write_applied(node: &NodeHandle, response: &mut Response<Body>) {
     response.headers_mut().insert(APPLIED, node.applied_index().into());
 }
 
-/// Prepares the response to a detour for the client. `node` is the keyspace's replica on this member.
-pub(crate) fn accept(node: &NodeHandle, mut response: Response<Body>) -> Response<Body> {
-    let applied = response.headers_mut().remove(APPLIED);
-    if let Some(index) = applied.and_then(|it| it.to_str().ok()?.parse().ok()) {
-        node.note_relayed_index(index);
+/// Returns the index that the sender of this response to a detour has applied.
+pub(crate) fn applied_index(response: &Response<Body>) -> Option<u64> {
+    response.headers().get(APPLIED)?.to_str().ok()?.parse().ok()
+}
+
+/// Prepares `host`'s response to a detour for the client. `node` is the keyspace's replica on this member.
+pub(crate) fn accept(node: &NodeHandle, host: NodeId, mut response: Response<Body>) -> Response<Body> {
+    if let Some(index) = applied_index(&response) {
+        node.note_relayed_index(host, index);
     }
+
+    response.headers_mut().remove(APPLIED);
     response.map(|body| Body::new(ForwardedBody { body, is_grpc: true, _in_flight: None }))
 }
 

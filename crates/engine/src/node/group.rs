@@ -350,7 +350,10 @@ impl<M: StateMachine> Group<M> {
     fn explain(&self, error: RequestError, is_repeatable: bool) -> RequestError {
         let RequestError::Engine(cause) = error else { return error };
         if cause == Error::GroupElsewhere {
-            return self.not_hosted(&self.member.cluster_state());
+            // A host whose replica is being replaced must not send the caller to itself.
+            let has_leader = self.leader().is_some();
+            let catching_up = RequestError::CatchingUp { group: self.name.to_string(), has_leader };
+            return self.check_hosted().err().unwrap_or(catching_up);
         }
 
         let explained = self.blame_failure(cause.clone());

@@ -82,13 +82,22 @@ impl<M: StateMachine> Core<M> {
             return Some(hung);
         }
 
+        // Only the leader can answer for the leases, and it needs the applied state for that.
+        let is_willing = |id: &NodeId| self.leadership.is_willing(&self.facts, self.state(group), *id);
+        if let Some(mut able) = self.health.members_that_apply(&self.facts, group) {
+            able.retain(is_willing);
+            if !able.is_empty() {
+                return Some((Resource::Store, able));
+            }
+        }
+
         let cause = self.health.impairment()?;
         if self.health.follows_leadership(&self.facts) {
             return None;
         }
 
         let mut faster = self.health.faster_members(&self.facts);
-        faster.retain(|id| self.leadership.is_willing(&self.facts, self.state(group), *id));
+        faster.retain(is_willing);
         Some((cause, faster))
     }
 

@@ -92,6 +92,14 @@ impl Health {
         faster.map(|(id, _)| *id).collect()
     }
 
+    /// If this member's applying of the group is stuck, returns the members that say they can serve it.
+    pub fn members_that_apply(&self, facts: &Facts, group: GroupId) -> Option<Vec<NodeId>> {
+        // Before that version, no member says what it can serve.
+        let is_known = facts.cluster.version >= ClusterVersion::V6;
+        let able = self.peers.keys().copied().filter(|id| facts.verdicts.serves(*id, group));
+        (is_known && self.progress.is_stuck(facts, group)).then(|| able.collect())
+    }
+
     /// If one of this member's disks hangs, returns it and the members whose disks work.
     pub fn hung_disk(&self, facts: &Facts) -> Option<(Resource, Vec<NodeId>)> {
         let own = self.own_waits(facts);

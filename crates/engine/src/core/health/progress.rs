@@ -53,6 +53,11 @@ impl Lag {
     }
 }
 
+/// Shorter lags are ordinary under load, however soon a leader is replaced.
+fn limit_ms(facts: &Facts) -> u64 {
+    facts.election_ms().max(2 * SCAN_MS)
+}
+
 impl Progress {
     pub fn on_commit_announced(&mut self, group: GroupId, commit: LogIndex) {
         let known = self.announced.entry(group).or_default();
@@ -64,8 +69,7 @@ impl Progress {
         let announced = std::mem::take(&mut self.announced);
         let applying = std::mem::take(&mut self.applying);
 
-        // Shorter lags are ordinary under load, however soon a leader is replaced.
-        let limit_ms = facts.election_ms().max(2 * SCAN_MS);
+        let limit_ms = limit_ms(facts);
         for group in awake {
             let (id, replica) = (group.id(), facts.replica(group.id()));
             let ahead = announced.get(&id).copied().filter(|index| *index > replica.commit());
@@ -79,6 +83,12 @@ impl Progress {
                     Lag::review(self.syncing, replica.persisted(), committed, 2 * limit_ms);
             }
         }
+    }
+
+    /// Returns whether the group has not applied what was committed two election timeouts ago. The peers
+    /// have had the time to report it if they are late too.
+    pub fn is_stuck(&self, facts: &Facts, group: GroupId) -> bool {
+        self.applying.get(&group).is_some_and(|lag| lag.waited_ms >= 2 * limit_ms(facts))
     }
 
     /// Returns the groups whose applying is late.
