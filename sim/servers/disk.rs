@@ -8,7 +8,7 @@
 //! If the power fails during an operation, the process is killed at once. Nothing that the process
 //! does afterward, even in its tasks' destructors, reaches the disk or the network.
 
-use super::process::SimProcess;
+use super::process::{SimProcess, Stall};
 use quorate::kv::types::StorageError;
 use quorate_dst::timed::Device;
 use quorate_engine::io::{Disk, DiskLock, File, MemDisk, OpenMode};
@@ -72,6 +72,9 @@ impl SimDisk {
             let (process, device) =
                 (&self.sim_process, if is_wal { Device::Wal } else { Device::Store });
             process.charge_us(process.recorder.lasting_sync_us(process.host, device));
+            if let stall_us @ 1.. = process.rest_of_stall_us(Stall::Syncs(device)) {
+                process.charge_us(stall_us);
+            }
         }
 
         let name = path.to_string_lossy();

@@ -15,7 +15,7 @@ use super::retry::Client;
 use super::rpc::{Channel, is};
 use super::select::{First, race};
 use super::session::Session;
-use super::spreading::Kind;
+use super::spreading::Policy;
 use super::tasks;
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
@@ -119,7 +119,7 @@ impl Contender {
         attempt: impl FnMut(Channel) -> F,
     ) -> Result<T, Status> {
         let target = (keyspace, self.session.any_host());
-        self.session.send(target, Kind::Write, attempt).await.map(Response::into_inner)
+        self.session.send(target, Policy::AtMostOnce, attempt).await.map(Response::into_inner)
     }
 
     /// Acquires the lock or wins the election once. An RPC error ends the round.
@@ -216,7 +216,7 @@ impl Contender {
         let request = &election::LeaderRequest { name: ELECTION.into() };
         let ask = |channel| async { client(channel).leader(request.clone()).await };
         let reported =
-            self.session.send((keyspace, self.session.any_host()), Kind::Read, ask).await?;
+            self.session.send((keyspace, self.session.any_host()), Policy::AtMostOnce, ask).await?;
         self.check(keyspace, |model| check_reported(model, reported.into_inner()));
 
         let request = &election::ResignRequest { leader };

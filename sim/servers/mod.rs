@@ -48,6 +48,7 @@ mod migration;
 mod nemesis;
 mod net;
 mod operator;
+mod outages;
 mod own_connections;
 mod plan;
 mod process;
@@ -95,7 +96,7 @@ type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
 /// The parts that run one cluster at a time.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 8] = [
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 9] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
@@ -104,6 +105,7 @@ const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 8] = [
     (Part::Shards, application::plan, |world| Box::pin(shards::run(world))),
     (Part::Timed, Plan::clone, |world| Box::pin(timed::run(world))),
     (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
+    (Part::Outage, outages::plan, |world| Box::pin(outages::run(world))),
 ];
 
 /// Runs the checker self-tests for the invariants that are specific to this tier.
@@ -127,6 +129,8 @@ pub fn self_check() {
     migration::self_check();
     timeouts::self_check();
     timed::self_check();
+    spreading::self_check();
+    outages::self_check();
     clean_stop::self_check();
 }
 

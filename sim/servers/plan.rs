@@ -154,6 +154,11 @@ pub fn plan(seed: &Seed) -> Plan {
         }
     }
     plan.vary(&allows);
+
+    // Small limits make requests fail by design, and they hold for all clusters of a seed.
+    if variation::value(seed, ONLY) == Some(Part::Outage as u64) {
+        plan.faults.remove(&Fault::Buggify);
+    }
     plan
 }
 
@@ -176,6 +181,7 @@ pub enum Part {
     Application,
     Timeouts,
     Shards,
+    Outage,
     /// A timed run, which has no other part. The suffix `/timed:1` selects it.
     Timed,
 }
@@ -186,7 +192,7 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
         (_, Part::Timed) => plan.is_timed,
         _ if plan.is_timed => false,
-        (Some(only), _) if only <= Part::Shards as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Outage as u64 => only == part as u64,
         (_, Part::Main) => true,
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
@@ -194,6 +200,7 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
         (_, Part::Copies) => plan.on(Fault::Copies),
         (_, Part::Application) => plan.on(Fault::Stop) && plan.on(Fault::CreateGroup),
         (_, Part::Shards) => plan.on(Fault::Crash) && plan.on(Fault::MoveGroup),
+        (_, Part::Outage) => plan.on(Fault::SlowDisk) && !plan.on(Fault::Buggify),
         (_, Part::Timeouts) => plan.on(Fault::SlowLink),
         (_, Part::Embedded) => plan.on(Fault::Wipe) && plan.on(Fault::Crash),
     }
@@ -203,9 +210,11 @@ pub fn space() -> Space {
     use Part::*;
     let parts = [
         Main,
+        Outage,
         Operator,
         Migration,
         Application,
+        Outage,
         LostDisk,
         Main,
         Timeouts,
@@ -222,6 +231,7 @@ pub fn space() -> Space {
         Migration,
         Main,
         Copies,
+        Outage,
         Shards,
         Shards,
     ];

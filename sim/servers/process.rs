@@ -10,12 +10,12 @@ use crate::checkers::invariants::is_corrupted;
 use madsim::runtime::{Handle, NodeHandle};
 use quorate_dst::broken;
 use quorate_dst::faults::Fault;
-use quorate_dst::timed::NEVER_US;
+use quorate_dst::timed::{Device, NEVER_US};
 use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 /// The latencies of disk operations.
@@ -31,6 +31,14 @@ const SLOW_MORE_US: u64 = 20_000;
 /// Minimum accumulated disk latency for which a task sleeps. Less is not worth a timer.
 const DEBT_MIN_US: u64 = 100;
 
+/// Work of a process that waits until a certain time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stall {
+    Syncs(Device),
+    /// All steps of the apply threads.
+    Applying,
+}
+
 /// One process, from its start until it exits or is killed.
 pub struct SimProcess {
     pub number: u64,
@@ -45,6 +53,8 @@ pub struct SimProcess {
     /// The number of faults that have paused the process.
     pauses: AtomicU64,
     pub slow_disk: AtomicBool,
+    /// The work that has stalled, and until when.
+    stall: OnceLock<(Stall, u64)>,
     hold: Arc<Hold>,
     /// Notifies the world that the power failed during a disk operation. It is called at most once.
     power: Box<dyn Fn() + Send + Sync>,
@@ -70,6 +80,7 @@ impl SimProcess {
             core_hang_us: AtomicU64::new(0),
             pauses: AtomicU64::new(0),
             slow_disk: AtomicBool::new(false),
+            stall: OnceLock::new(),
             hold: Arc::default(),
             power,
         })
@@ -108,6 +119,16 @@ impl SimProcess {
         let slow = self.slow_disk.load(Ordering::Relaxed);
         let us = if slow { us * SLOW_TIMES + SLOW_MORE_US } else { us };
         self.debt_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    pub fn stall(&self, what: Stall, until_us: u64) {
+        self.stall.set((what, until_us)).expect("a process stalls only once");
+    }
+
+    /// Returns for how much longer `what` has to wait, or 0.
+    pub fn rest_of_stall_us(&self, what: Stall) -> u64 {
+        let stall = self.stall.get().filter(|it| it.0 == what);
+        stall.map_or(0, |(_, until_us)| until_us.saturating_sub(self.recorder.now_us()))
     }
 
     pub fn take_core_hang_us(&self) -> Option<u64> {
@@ -164,6 +185,7 @@ impl Tasks for SimTasks {
                 self.sim_process.spawn(DedicatedTask {
                     sim_process: self.sim_process.clone(),
                     is_core: name == "core",
+                    applies: name == "state",
                     task,
                     sleep: None,
                 });
@@ -214,6 +236,7 @@ fn detect_busy_loop(
 struct DedicatedTask {
     sim_process: Arc<SimProcess>,
     is_core: bool,
+    applies: bool,
     task: BoxFuture<()>,
     sleep: Option<Sleep>,
 }
@@ -227,6 +250,13 @@ impl Future for DedicatedTask {
                 std::task::ready!(Pin::new(sleep).poll(cx));
                 self.sleep = None;
             }
+            if self.applies
+                && let stall_us @ 1.. = self.sim_process.rest_of_stall_us(Stall::Applying)
+            {
+                self.sleep = Some(self.sim_process.recorder.wheel.sleep_us(stall_us));
+                continue;
+            }
+
             self.sim_process.debt_us.store(0, Ordering::Relaxed);
             let polled = self.task.as_mut().poll(cx);
             let debt = self.sim_process.debt_us.swap(0, Ordering::Relaxed);

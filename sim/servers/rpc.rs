@@ -73,6 +73,11 @@ impl Channel {
         self
     }
 
+    /// Like `within`, but leaves a channel to the default keyspace as it is.
+    pub fn in_keyspace(self, keyspace: &Keyspace) -> Channel {
+        if keyspace.group == GroupId::ROOT { self } else { self.within(&keyspace.name) }
+    }
+
     pub fn for_user(self, keyspace: &Keyspace, user: &'static str) -> Channel {
         Channel { login: Some((keyspace.group, user)), ..self.within(&keyspace.name) }
     }
@@ -85,27 +90,41 @@ impl Channel {
         }
     }
 
+    /// Returns the keyspace and the user to log in to, if that keyspace has auth enabled.
+    fn needed_login(&self) -> Option<(GroupId, &'static str)> {
+        let has_auth = |(group, _): &(GroupId, &str)| {
+            self.world.needs_login.load(Ordering::Relaxed)
+                || lock(&self.world.checker).history.model(*group).users().is_enabled()
+        };
+        self.login.filter(has_auth)
+    }
+
     /// Returns the user's token, and logs in if there is none. Returns `None` if auth is not
     /// enabled or the login fails.
     async fn token(&self) -> Option<String> {
-        let login @ (group, user) = self.login?;
-        if !self.world.needs_login.load(Ordering::Relaxed)
-            && !lock(&self.world.checker).history.model(group).users().is_enabled()
-        {
-            return None;
+        let login = self.needed_login()?;
+        if !lock(&self.world.tokens).contains_key(&login) {
+            self.log_in().await.ok()?;
         }
-        if let Some(token) = lock(&self.world.tokens).get(&login) {
-            return Some(token.clone());
-        }
-        let request = AuthenticateRequest { name: user.into(), password: user.into() };
-        let mut client = AuthClient::new(self.clone().without_login());
-        let response = client.authenticate(request).await;
-        let error = response.as_ref().err();
+        lock(&self.world.tokens).get(&login).cloned()
+    }
+
+    /// Replaces the user's token, if auth is enabled.
+    pub async fn log_in(&self) -> Result<(), Status> {
+        let Some(login @ (group, user)) = self.needed_login() else { return Ok(()) };
+        let token = self.authenticate(user).await;
+        let error = token.as_ref().err();
         self.world.recorder.note(|| format!("a login to group {group} ends with error {error:?}"));
 
-        let token = response.ok()?.into_inner().token;
-        lock(&self.world.tokens).insert(login, token.clone());
-        Some(token)
+        lock(&self.world.tokens).insert(login, token?);
+        Ok(())
+    }
+
+    /// Returns a new token of `user`, whose password is its name.
+    pub async fn authenticate(&self, user: &str) -> Result<String, Status> {
+        let request = AuthenticateRequest { name: user.into(), password: user.into() };
+        let response = AuthClient::new(self.clone().without_login()).authenticate(request).await?;
+        Ok(response.into_inner().token)
     }
 
     pub fn with_token(mut self, token: Option<String>) -> Channel {

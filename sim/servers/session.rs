@@ -1,9 +1,10 @@
 //! Sends the workload's calls as RPCs, and has each response checked against the model.
 
 use super::checker::{Response, Sent};
+use super::failure::is_unprocessed;
 use super::rpc::Channel;
 use super::select::{First, race};
-use super::spreading::{self, Kind, SpreadingClient};
+use super::spreading::{self, Policy, SpreadingClient};
 use super::world::{Keyspace, World};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
@@ -79,22 +80,25 @@ impl Session {
 
     /// Returns a channel to any member, on which to open a stream.
     pub async fn stream_channel(&self, keyspace: &Keyspace) -> Channel {
-        match &self.spreading {
-            Some(client) => client.next_channel().await.for_user(keyspace, self.user),
-            None => self.channel(keyspace, self.any_host()),
-        }
+        let Some(client) = &self.spreading else { return self.channel(keyspace, self.any_host()) };
+
+        // If the login fails, a program would open the stream again. That is left to the channel.
+        let log_in =
+            |channel: Channel| async { channel.for_user(keyspace, self.user).log_in().await };
+        _ = client.call(Policy::AtMostOnce, log_in).await;
+        client.next_channel().await.for_user(keyspace, self.user)
     }
 
     /// Makes a call that is not part of the history. The caller must enforce a timeout.
     pub async fn send<T, F: Future<Output = Result<T, Status>>>(
         &self,
         (keyspace, host): (&Keyspace, usize),
-        kind: Kind,
+        policy: Policy,
         mut attempt: impl FnMut(Channel) -> F,
     ) -> Result<T, Status> {
         match &self.spreading {
             Some(client) => {
-                client.call(kind, |channel| attempt(channel.for_user(keyspace, self.user))).await
+                client.call(policy, |channel| attempt(channel.for_user(keyspace, self.user))).await
             }
             None => attempt(self.channel(keyspace, host).reporting_unprocessed()).await,
         }
@@ -142,18 +146,17 @@ impl Session {
     async fn attempt(
         &self,
         (keyspace, mut host): (&Keyspace, usize),
-        sent: &Sent,
+        sent: &mut Sent,
     ) -> Option<(usize, Result<Response, Status>)> {
         let (world, recorder) = (&self.world, &self.world.recorder);
         let manner = self.draw_manner(&sent.call);
         let began_us = recorder.now_us();
-        let mut is_repeated = false;
+        let last_error: &Mutex<Option<Status>> = &Mutex::default();
 
         let target = (keyspace, host);
-        let kind = if matches!(sent.call, Call::Write(_)) { Kind::Write } else { Kind::Read };
-        let attempts = self.send(target, kind, |mut channel| {
-            if std::mem::replace(&mut is_repeated, true) {
-                recorder.check(lock(&world.checker).history.repeat(sent.id));
+        let attempts = self.send(target, policy(&sent.call), |mut channel| {
+            if let Some(status) = lock(last_error).take() {
+                recorder.check(self.record_repetition(sent, &status));
             }
             host = channel.host();
             recorder.event(0xc0, sent.id, &[host as u8]);
@@ -176,7 +179,8 @@ impl Session {
             if manner.uses_gateway {
                 channel = channel.through_gateway();
             }
-            perform(channel, sent.call.clone())
+            let outcome = perform(channel, sent.call.clone());
+            async { outcome.await.inspect_err(|status| *lock(last_error) = Some(status.clone())) }
         });
         let First::A(result) = race(attempts, world.sleep_us(manner.patience_us)).await else {
             return None;
@@ -194,6 +198,22 @@ impl Session {
         Some((host, result))
     }
 
+    /// Enters in the history that a call is repeated after an attempt that has ended with `status`.
+    fn record_repetition(&self, sent: &mut Sent, status: &Status) -> Checked {
+        let (mut checker, now_us) = (lock(&self.world.checker), self.world.recorder.now_us());
+
+        // The client knowingly repeats some writes that may be in the Raft log. Those are calls of their own.
+        let may_be_logged = spreading::needs_new_token(status)
+            || policy(&sent.call) == Policy::Repeatable && !is_unprocessed(status);
+        if !may_be_logged || !matches!(sent.call, Call::Write(_)) {
+            return checker.history.repeat(sent.id);
+        }
+
+        checker.check_error(now_us, sent, status)?;
+        sent.id = checker.history.begin(now_us, sent.group, sent.call.clone());
+        Ok(())
+    }
+
     /// Sends `call` to `host`, and returns the checked response. A call that times out, or whose
     /// response violates an invariant, yields `Answer::Failed`.
     pub async fn call(&self, keyspace: &Keyspace, host: usize, call: Call) -> Answer {
@@ -204,10 +224,12 @@ impl Session {
         let (world, group, user) = (&self.world, keyspace.group, self.user);
         let recorder = &world.recorder;
         let id = lock(&world.checker).history.begin(recorder.now_us(), group, call.clone());
-        let sent = Sent { id, group, user, call };
+        let mut sent = Sent { id, group, user, call };
 
         let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostReply);
-        let (host, result) = match self.attempt((keyspace, host), &sent).await {
+        let outcome = self.attempt((keyspace, host), &mut sent).await;
+        let id = sent.id;
+        let (host, result) = match outcome {
             Some(outcome) if !is_lost => outcome,
             outcome => {
                 if matches!(outcome, Some((_, Ok(_)))) {
@@ -265,6 +287,15 @@ impl Session {
                 }
             }
         }
+    }
+}
+
+/// Returns how etcd's Go client repeats `call`.
+fn policy(call: &Call) -> Policy {
+    match call {
+        Call::Write(Command::LeaseGrant { .. } | Command::LeaseRevoke { .. }) => Policy::Repeatable,
+        Call::Write(_) | Call::ReadTxn(_) => Policy::AtMostOnce,
+        _ => Policy::Repeatable,
     }
 }
 

@@ -98,6 +98,14 @@ impl Watcher {
         }
     }
 
+    /// Makes the watcher expect the events from `revision` on, although it may have had some of them.
+    fn resume_at(&self, revision: i64) {
+        // Revision 1 has no event, and a `done` of 0 would start a new watch.
+        if revision > 1 {
+            self.done.fetch_min(revision - 1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the request that starts or resumes this watcher.
     fn request(&self, watch_id: i64) -> pb::WatchCreateRequest {
         let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];

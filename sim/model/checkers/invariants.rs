@@ -95,6 +95,10 @@ quorate_dst::rules! {
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
     "client-not-redirected": "three election timeouts after one member has hung or was cut off, a client with all endpoints is served",
+    "fault-not-masked": "three election timeouts after its fault began, a member that reaches a serving peer serves its clients, whatever their library",
+    "worse-than-waiting": "an outage fails no call and loses no lease that could have waited for its end",
+    "stream-interrupted": "a watch or an `Observe` whose connection lasts outlives any outage, without a gap or a repetition",
+    "hung-voter-counted": "only the member whose WAL hangs fails the health checks, and no removal relies on its vote",
     "readyz-wrong": "a member that serves no write or no read for several seconds does not always call itself ready",
     "diagnosis-missing": "`diagnose` names each lasting fault and its member",
     "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",

@@ -7,7 +7,7 @@ mod diagnosis;
 mod faults;
 mod leases;
 mod locks;
-mod readiness;
+pub(super) mod readiness;
 mod redirects;
 mod requests;
 mod tokens;
@@ -162,14 +162,7 @@ impl TimedRun {
     }
 
     fn channel(&self, host: usize) -> Channel {
-        self.in_keyspace(self.client.channel(host))
-    }
-
-    fn in_keyspace(&self, channel: Channel) -> Channel {
-        match self.keyspace.group {
-            GroupId::ROOT => channel,
-            _ => channel.within(&self.keyspace.name),
-        }
+        self.client.channel(host).in_keyspace(&self.keyspace)
     }
 
     /// Tells the checker of the transfers, snapshots, hung members and leaders since the last call.

@@ -59,7 +59,7 @@ impl Record {
 
 /// Returns the status and the text of an HTTP page. It uses no connection, because the metrics
 /// include figures of the real process, which must stay out of the trace.
-pub(super) async fn get(world: &World, host: usize, path: &str) -> Option<(u16, String)> {
+pub async fn get(world: &World, host: usize, path: &str) -> Option<(u16, String)> {
     let request = http::Request::get(path).body(Body::empty()).expect("the path is valid");
     let (head, body) = direct::send(world, host, None, request).await.ok()?.into_parts();
     let text = gateway::collect(body).await.ok()?;

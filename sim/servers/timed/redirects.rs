@@ -4,21 +4,18 @@ use super::{POLL_US, TimedRun};
 use crate::checkers::invariants::control::control;
 use crate::isolation::lock;
 use crate::plan::SECOND;
-use crate::servers::rpc::Channel;
 use crate::servers::select::{First, race};
-use crate::servers::spreading::{Kind, SpreadingClient};
+use crate::servers::spreading::watch::Watch;
+use crate::servers::spreading::{Policy, SpreadingClient};
 use crate::servers::tasks;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
-use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
-use quorate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::timed::millis;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use tokio_stream::StreamExt as _;
 use tonic::Status;
 
 const KEY: &str = "redirected";
@@ -35,7 +32,8 @@ struct Client {
 }
 
 pub(super) async fn spread(run: Arc<TimedRun>) {
-    let endpoints = SpreadingClient::new(run.world.clone(), "timed");
+    let endpoints =
+        SpreadingClient::new(run.world.clone(), "timed").within(&run.keyspace, run.has_auth);
     let client = Arc::new(Client { run: run.clone(), endpoints, watched: AtomicI64::new(0) });
     tasks::spawn(client.clone().watch());
 
@@ -51,7 +49,6 @@ impl Client {
         let limit_us = ROUND_ELECTIONS * run.world.plan.election_us();
 
         let outcome = match race(self.round(), run.world.sleep_us(limit_us)).await {
-            First::A(Err(status)) if run.is_about_token(&status) => return,
             First::A(outcome) => outcome,
             First::B(()) => Err(Status::deadline_exceeded("no answer, or no event")),
         };
@@ -64,12 +61,12 @@ impl Client {
     async fn round(&self) -> Result<(), Status> {
         let value = self.run.now_us().to_string();
         let put = pb::PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };
-        let write = |channel| async { self.kv(channel).put(put.clone()).await };
-        let written = self.endpoints.call(Kind::Write, write).await?.into_inner();
+        let write = |channel| async { KvClient::new(channel).put(put.clone()).await };
+        let written = self.endpoints.call(Policy::AtMostOnce, write).await?.into_inner();
 
         let range = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-        let read = |channel| async { self.kv(channel).range(range.clone()).await };
-        self.endpoints.call(Kind::Read, read).await?;
+        let read = |channel| async { KvClient::new(channel).range(range.clone()).await };
+        self.endpoints.call(Policy::Repeatable, read).await?;
 
         let revision = written.header.map_or(0, |header| header.revision);
         while self.watched.load(Relaxed) < revision {
@@ -78,39 +75,28 @@ impl Client {
         Ok(())
     }
 
-    fn kv(&self, channel: Channel) -> KvClient<Channel> {
-        KvClient::new(self.run.in_keyspace(channel))
-    }
-
+    /// Begins a new watch whenever the client has closed one.
     async fn watch(self: Arc<Client>) {
         while !self.run.world.is_quiet() {
-            let channel = self.run.in_keyspace(self.endpoints.next_channel().await);
-            let ended = self.follow(channel).await;
-            self.run.world.recorder.note(|| format!("a watch moves on after {ended:?}"));
+            let ended = self.follow().await;
+            self.run.world.recorder.note(|| format!("a watch is closed with {ended:?}"));
             self.run.world.sleep_us(POLL_US).await;
         }
     }
 
-    async fn follow(&self, channel: Channel) -> Result<(), Status> {
-        let start_revision = self.watched.load(Relaxed) + 1;
-        let create =
-            pb::WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-
-        let mut responses = WatchClient::new(channel.clone()).watch(requests).await?.into_inner();
-        while let Some(response) = responses.message().await? {
+    async fn follow(&self) -> Result<(), Status> {
+        let mut watch = Watch::new(&self.endpoints, KEY, self.watched.load(Relaxed) + 1);
+        loop {
+            let response = watch.next().await?;
             if response.canceled {
-                channel.forget_token();
                 self.watched.fetch_max(response.compact_revision - 1, Relaxed);
-                break;
+                return Ok(());
             }
 
             let events = response.events.iter().filter_map(|event| event.kv.as_ref());
             let newest = events.map(|kv| kv.mod_revision).max();
             self.watched.fetch_max(newest.unwrap_or(0), Relaxed);
         }
-        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use crate::servers::leaderless::LeaderlessCheck;
 use crate::servers::rpc::Channel;
 use crate::servers::select::{First, race};
 use crate::servers::session::Session;
+use crate::servers::spreading::watch::NextRevision;
 use crate::servers::world::{Keyspace, World};
 use crate::servers::{spreading, tasks};
 use prost::Message as _;
@@ -74,6 +75,8 @@ struct Stream {
 struct Open {
     watcher: Arc<Watcher>,
     start_revision: i64,
+    /// Where etcd's Go client would resume the watcher.
+    next: NextRevision,
     state: State,
     /// The events of the fragments so far.
     fragments: Vec<Event>,
@@ -97,7 +100,9 @@ impl Stream {
         let start_revision = request.start_revision;
         self.send(RequestUnion::CreateRequest(request));
 
-        let open = Open { watcher, start_revision, state: State::Requested, fragments: Vec::new() };
+        let next = NextRevision(start_revision);
+        let open =
+            Open { watcher, start_revision, next, state: State::Requested, fragments: Vec::new() };
         self.open.insert(self.last_id, open);
     }
 
@@ -169,8 +174,12 @@ impl Client {
             if !self.receive(keyspace, host, &mut stream, response)? {
                 // The usual reason is a token that is no longer valid.
                 channel.forget_token();
-                break;
+                return Ok(());
             }
+        }
+
+        if spreading::is_used(&world.plan) {
+            stream.open.values().for_each(|open| open.watcher.resume_at(open.next.0));
         }
         Ok(())
     }
@@ -192,8 +201,9 @@ impl Client {
             if response.canceled {
                 return Ok(false);
             }
-            for open in stream.open.values().filter(|it| it.state == State::Created) {
+            for open in stream.open.values_mut().filter(|it| it.state == State::Created) {
                 open.watcher.check_against_model(model, host, &response)?;
+                open.next.advance(&response);
             }
             return Ok(true);
         }
@@ -212,6 +222,7 @@ impl Client {
             return Ok(true);
         }
         response.events = std::mem::take(&mut open.fragments);
+        open.next.advance(&response);
 
         if !open.watcher.check_against_model(model, host, &response)? {
             if response.compact_revision == 0 && open.state != State::Cancelling {
