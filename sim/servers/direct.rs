@@ -3,7 +3,7 @@
 //! The service runs in the member's process, as the server's connection task would. Killing the
 //! member drops the request, pausing the member delays it, and a client that goes away cancels it.
 //! Every message is encoded and decoded as on the wire; only the HTTP framing is missing. Such a request
-//! does not delay a graceful stop.
+//! does not delay a graceful stop. For the member's limits and refusals, a client's requests share a connection.
 
 use super::connections::{Delays, cancellable, delay_us};
 use super::failure::{Failure, Lost};
@@ -16,8 +16,10 @@ use http::{Request, Response};
 use http_body::{Body as _, Frame};
 use quorate::api::connection::server::{ConnectionInfo, RequestHandler as _};
 use quorate::api::dispatch::Front;
+use quorate_raft::types::prng::Prng;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -26,6 +28,31 @@ use tonic::body::Body;
 /// Maximum number of buffered frames per response. Beyond it, the member waits for the client to
 /// read.
 const PARTS_MAX: usize = 4;
+
+/// What one process knows of its clients' connections.
+#[derive(Default)]
+pub struct DirectClients(Mutex<Vec<DirectClient>>);
+
+struct DirectClient {
+    identity: Weak<Mutex<Prng>>,
+    connection: Arc<ConnectionInfo>,
+}
+
+impl DirectClients {
+    /// Without `delays`, the request gets a connection of its own.
+    fn connection_of(&self, delays: Option<&Delays>) -> Arc<ConnectionInfo> {
+        let Some(identity) = delays.map(Arc::downgrade) else { return Arc::default() };
+        let mut clients = lock(&self.0);
+        if let Some(known) = clients.iter().find(|it| it.identity.ptr_eq(&identity)) {
+            return known.connection.clone();
+        }
+
+        let connection = Arc::<ConnectionInfo>::default();
+        clients.retain(|it| it.identity.strong_count() > 0);
+        clients.push(DirectClient { identity, connection: connection.clone() });
+        connection
+    }
+}
 
 pub async fn send(
     world: &World,
@@ -40,7 +67,8 @@ pub async fn send(
     let (front, sim_process) = listening.ok_or(Failure::Unprocessed)?;
     let (head, headed) = oneshot::channel();
     let (parts, piped) = mpsc::channel(PARTS_MAX);
-    serve(&sim_process, front, request, head, parts);
+    let via = sim_process.direct_clients.connection_of(delays);
+    serve(&sim_process, front, (request, via), head, parts);
 
     let response = headed.await.map_err(|_| Failure::Lost)?;
     travel().await;
@@ -56,14 +84,13 @@ enum Part {
 fn serve(
     sim_process: &SimProcess,
     front: Front,
-    request: Request<Body>,
+    (request, via): (Request<Body>, Arc<ConnectionInfo>),
     mut head: oneshot::Sender<Response<()>>,
     parts: mpsc::Sender<Part>,
 ) {
     sim_process.spawn(async move {
         // A tunnel may have taken the request's body, which must end with the call.
         let (request, _call) = cancellable(request);
-        let via = ConnectionInfo::default();
         let response = match race(head.closed(), front.answer(request, &via)).await {
             First::A(()) => return,
             First::B(response) => response,

@@ -252,6 +252,12 @@ impl Fabric {
         state.links[at].cut = Some(why);
     }
 
+    /// Returns whether the link between two machines is cut in neither direction.
+    pub fn connects(&self, one: usize, other: usize) -> bool {
+        let state = self.state();
+        state.is_open(one, other) && state.is_open(other, one)
+    }
+
     /// Returns whether the machine has power, so that clients can reach it.
     pub fn is_up(&self, host: usize) -> bool {
         self.state().hosts[host].up

@@ -3,6 +3,7 @@
 //! Each process is a separate madsim node. madsim runs the destructors of a killed node's tasks at
 //! some later time, so disk and network operations from a dead process are ignored.
 
+use super::direct::DirectClients;
 use super::hold::Hold;
 use super::run_state::Recorder;
 use super::timer_wheel::Sleep;
@@ -45,6 +46,7 @@ pub struct SimProcess {
     pub host: usize,
     pub costs: Costs,
     pub recorder: Arc<Recorder>,
+    pub direct_clients: DirectClients,
     node: NodeHandle,
     dead: AtomicBool,
     debt_us: AtomicU64,
@@ -74,6 +76,7 @@ impl SimProcess {
             host,
             costs,
             recorder,
+            direct_clients: DirectClients::default(),
             node,
             dead: AtomicBool::new(false),
             debt_us: AtomicU64::new(0),

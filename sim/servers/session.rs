@@ -202,9 +202,8 @@ impl Session {
     fn record_repetition(&self, sent: &mut Sent, status: &Status) -> Checked {
         let (mut checker, now_us) = (lock(&self.world.checker), self.world.recorder.now_us());
 
-        // The client knowingly repeats some writes that may be in the Raft log. Those are calls of their own.
-        let may_be_logged = spreading::needs_new_token(status)
-            || policy(&sent.call) == Policy::Repeatable && !is_unprocessed(status);
+        // The client repeats a grant or a revocation that may be in the Raft log. That is a call of its own.
+        let may_be_logged = policy(&sent.call) == Policy::Repeatable && !is_unprocessed(status);
         if !may_be_logged || !matches!(sent.call, Call::Write(_)) {
             return checker.history.repeat(sent.id);
         }

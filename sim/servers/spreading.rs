@@ -150,7 +150,7 @@ impl SpreadingClient {
                     Err(status) => status,
                 };
 
-                if needs_new_token(&status) {
+                if self.needs_new_token(&status) {
                     return match self.log_in(false).await {
                         Ok(()) => Continue(status),
                         Err(of_login) => Break(Err(of_login)),
@@ -160,6 +160,15 @@ impl SpreadingClient {
             }
         };
         self.repeat(judged).await
+    }
+
+    fn needs_new_token(&self, status: &Status) -> bool {
+        // After these, the attempt can be in the Raft log. The workload's clients, which share their tokens,
+        // must not repeat it then, because the history knows a write by its value.
+        let is_outdated =
+            is(status, &ApiError::UserEmpty) || is(status, &ApiError::AuthOldRevision);
+
+        is(status, &ApiError::InvalidAuthToken) || is_outdated && self.has_password
     }
 
     /// Makes attempts until one of them breaks, or none is left.
@@ -188,11 +197,6 @@ impl SpreadingClient {
 
 fn requiring_leader_if(requires_leader: bool, channel: Channel) -> Channel {
     if requires_leader { channel.requiring_leader() } else { channel }
-}
-
-pub fn needs_new_token(status: &Status) -> bool {
-    let errors = [ApiError::UserEmpty, ApiError::InvalidAuthToken, ApiError::AuthOldRevision];
-    errors.iter().any(|error| is(status, error))
 }
 
 /// grpc-go reports a lost connection with that code too.
