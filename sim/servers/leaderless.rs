@@ -1,17 +1,23 @@
-//! Checks that a member without a leader ends the streams that require one.
+//! Checks that a member ends the streams that require a leader, if neither it nor a member in its reach has one.
 
 use super::select::race;
 use super::world::{Keyspace, World};
 use crate::checkers::invariants::control::control;
 use crate::plan::MS;
 use quorate::api::proto::etcdserverpb::ResponseHeader;
+use quorate::kv::types::GroupId;
+use quorate::member::NodeHandle;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::types::version::ClusterVersion;
+use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
 /// The election timeouts after which such a stream must end (docs/guarantees.md).
-const LEADERLESS_ELECTIONS: u64 = 3;
+const LEADERLESS_ELECTIONS: u64 = 5;
+/// The election timeouts for which a member may still count on a peer that has fallen silent.
+const NOTICE_ELECTIONS: u64 = 2;
 /// Covers the way to the client, and the rounding of timers.
 const DELIVERY_US: u64 = 20 * MS;
 
@@ -23,10 +29,10 @@ pub struct LeaderlessCheck {
 
 impl LeaderlessCheck {
     /// Takes a response of the stream, which was opened at `host`. The check begins with the first one,
-    /// unless the stream is forwarded: its end would then depend on the tunnel.
+    /// unless the stream is forwarded at a cluster version that leaves its end to the tunnel.
     pub fn saw_response(
         &mut self,
-        world: &World,
+        world: &Arc<World>,
         (keyspace, host): (&Keyspace, usize),
         stream: &'static str,
         header: Option<&ResponseHeader>,
@@ -37,41 +43,49 @@ impl LeaderlessCheck {
         let (stream_is_open, stream_ended) = oneshot::channel();
         self.stream_is_open = Some(stream_is_open);
 
-        let answered = header.map(|header| header.member_id);
-        let root = world.node(host).filter(|node| Some(node.member_id().0) == answered);
-        let Some(node) = root.and_then(|node| node.of_group(keyspace.group)) else { return };
-        let Some(process) = world.member_process(host) else { return };
-
-        let recorder = world.recorder.clone();
-        let tick_us = world.plan.tick_us;
-        let limit_us = limit_us(world);
-        let observe = async move {
-            let mut leaderless_us = 0;
-            let mut leader_changes = 0;
-            while !recorder.is_broken() {
-                recorder.wheel.sleep_us(tick_us).await;
-                if node.has_leader() {
-                    leaderless_us = 0;
-                    continue;
-                }
-
-                // The member may have had a leader between two samples.
-                let changes = node.status().leader_changes;
-                if std::mem::replace(&mut leader_changes, changes) != changes {
-                    leaderless_us = 0;
-                }
-                recorder.check(check_ended(stream, host, leaderless_us, limit_us));
-                leaderless_us += tick_us;
-            }
+        let Some((root, process)) = world.node(host).zip(world.member_process(host)) else {
+            return;
         };
+        let is_forwarded = header.is_none_or(|header| header.member_id != root.member_id().0);
+        if is_forwarded && root.cluster_state().version < ClusterVersion::V6 {
+            return;
+        }
+
         // In the member's process, the time for which that is paused does not count.
-        process.spawn(async move { _ = race(stream_ended, observe).await });
+        let observing = observe(Arc::downgrade(world), (keyspace.group, host), stream);
+        process.spawn(async move { _ = race(stream_ended, observing).await });
+    }
+}
+
+async fn observe(world: Weak<World>, (group, host): (GroupId, usize), stream: &'static str) {
+    let mut leader_changes = Vec::new();
+    let mut leaderless_us = 0;
+
+    while let Some(world) = world.upgrade().filter(|world| !world.recorder.is_broken()) {
+        let replica = |host| world.node(host)?.of_group(group);
+        let in_reach = world.hosts().filter(|other| world.fabric.connects(host, *other));
+        let in_reach = Vec::from_iter(in_reach.filter_map(replica));
+
+        // A member may have had a leader between two samples.
+        let changes = Vec::from_iter(in_reach.iter().map(|it| it.status().leader_changes));
+        let has_changed = std::mem::replace(&mut leader_changes, changes) != leader_changes;
+        if has_changed || in_reach.iter().any(NodeHandle::has_leader) {
+            leaderless_us = 0;
+        }
+
+        let limit_us = limit_us(&world);
+        world.recorder.check(check_ended(stream, host, leaderless_us, limit_us));
+        leaderless_us += world.plan.tick_us;
+
+        let tick = world.recorder.wheel.sleep_us(world.plan.tick_us);
+        drop(world);
+        tick.await;
     }
 }
 
 fn limit_us(world: &World) -> u64 {
     let plan = &world.plan;
-    let promised_us = LEADERLESS_ELECTIONS * plan.election_us();
+    let promised_us = (LEADERLESS_ELECTIONS + NOTICE_ELECTIONS) * plan.election_us();
     let drift_us = promised_us * plan.drift_ppm() / 1_000_000;
     let held_us = if plan.on(Fault::HeldWorker) { world.round_trips_us(4) } else { 0 };
     promised_us + drift_us + held_us + DELIVERY_US
@@ -81,7 +95,7 @@ fn check_ended(stream: &str, host: usize, leaderless_us: u64, limit_us: u64) -> 
     ensure!(
         leaderless_us <= limit_us,
         "waits-without-leader",
-        "member {host} has had no leader for {leaderless_us} µs, but has not ended {stream} that \
+        "member {host} has had no leader in reach for {leaderless_us} µs, but has not ended {stream} that \
          requires one"
     );
     Ok(())

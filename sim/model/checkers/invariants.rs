@@ -103,7 +103,7 @@ quorate_dst::rules! {
     "diagnosis-missing": "`diagnose` names each lasting fault and its member",
     "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",
     "gives-up-early": "a slow cluster with a fitting election timeout serves each request at its first attempt, and its members stop cleanly",
-    "waits-without-leader": "a keep-alive or watch stream that requires a leader ends three election timeouts after its member has lost the leader",
+    "waits-without-leader": "a keep-alive or watch stream that requires a leader ends five election timeouts after its member has noticed that no member in its reach has one",
     "held-lease-lost": "while a quorum keeps its leader, a client with all endpoints keeps its leases although one member fails or is cut off",
     "deadline-early": "a member reports an exceeded deadline only once the call's own timeout has passed",
     // Identity.

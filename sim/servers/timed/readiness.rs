@@ -1,6 +1,6 @@
 //! Checks that `/readyz` is true of what a member's clients get.
 //!
-//! It must succeed, and end, as soon as a read must, unless the writes may be stuck. It must not succeed all the while that the member
+//! It must succeed, and end, as soon as a read must, unless the writes may be stuck or the member may lag. It must not succeed all the while that the member
 //! serves no write, or no read.
 
 use super::TimedRun;
@@ -22,6 +22,8 @@ use tonic::body::Body;
 const FAILURES_IN_A_ROW: usize = 4;
 /// The election timeouts after which a member takes its writes for stuck.
 const STUCK_ELECTIONS: u64 = 3;
+/// The election timeouts by which a member's WAL must lag before it does not count towards the quorum.
+const UNSYNCED_ELECTIONS: u64 = 2;
 
 /// Whether each request that began at some time has succeeded.
 type Outcomes = BTreeMap<u64, bool>;
@@ -95,7 +97,7 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
         let (demands, end) = (vec![Demand::Write], RequestEnd::Unanswered);
         let write = Request { demands, began_us, end, ..probe };
         world.recorder.check(lock(&run.checker).check_wait(&write));
-    } else if says("etcdserver: no leader") {
+    } else if says("etcdserver: no leader") || says("it has no leader") || says("it is cut off") {
         // That is right only if a read may have taken as long as the member waits for a leader.
         let began_us = probe.ended_us.saturating_sub(world.plan.election_us() / 2);
         let read = Request { began_us, end: RequestEnd::Unanswered, ..probe };
@@ -106,7 +108,16 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
         let timeout_us = lock(&run.checker).timing.request_timeout_us;
         let began_us = probe.ended_us.saturating_sub(timeout_us).clamp(began_us, latest_us);
         run.check(&Request { began_us, ..probe });
-    } else if !(has_bad_disk && says("disk does not keep up")) {
+    } else if has_bad_disk && says("does not keep up") {
+        // `diagnosis` and the outages check how a member judges its own disks.
+    } else if says("does not count towards the quorum") || says("the other members' writes") {
+        // With good disks, that is right only if the news of a commit may have taken so long.
+        let elections = if says("quorum") { UNSYNCED_ELECTIONS } else { 1 };
+        let began_us = probe.ended_us.saturating_sub(elections * world.plan.election_us());
+        let (demands, end) = (vec![Demand::Event], RequestEnd::Unanswered);
+        let event = Request { demands, began_us, end, ..probe };
+        world.recorder.check(lock(&run.checker).check_wait(&event));
+    } else {
         run.check(&probe);
     }
 }
