@@ -149,7 +149,11 @@ impl Services {
                     return std::future::pending().await;
                 };
 
-                let response = detour.channel(host, None).call(detour.request(body)).await;
+                let call = detour.channel(host, None).call(detour.request(body));
+                let response = biased_select! {
+                    response = call => response,
+                    () = detour.until_failed(host) => continue,
+                };
                 if let Some(response) = response.ok().filter(|it| !is_unavailable(it)) {
                     return forwarding::accept(detour.node(), response);
                 }
@@ -181,7 +185,13 @@ impl Services {
             }
         }
 
-        match detour.channel(host, None).call(forwarded).await {
+        let call = detour.channel(host, None).call(forwarded);
+        let outcome = biased_select! {
+            outcome = call => outcome,
+            () = detour.until_failed(host), if is_kept && peeked.is_repeatable() => return Ok(None),
+        };
+
+        match outcome {
             Ok(response) => Ok(Some(forwarding::accept(&self.node, response))),
             Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
             Err(status) => Err(status),

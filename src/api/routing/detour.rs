@@ -136,6 +136,24 @@ impl Detour {
         }
     }
 
+    /// Resolves once a call that can be repeated should no longer wait for `host`. The tunnel would take
+    /// several election timeouts to notice a silent member, and never notices one that has ceased to serve.
+    pub async fn until_failed(&self, host: NodeId) {
+        let node = self.node();
+        loop {
+            self.pause().await;
+
+            // A member that hears of a waiter's departure deletes its key, and with it its place in line.
+            let is_worth_waiting = match self.rpc.waits_for_turn() {
+                true => node.is_heard(host),
+                false => node.is_served_by(self.group(), host),
+            };
+            if !is_worth_waiting {
+                return;
+            }
+        }
+    }
+
     /// Waits for as long as a call goes without a look at its member's state.
     pub fn pause(&self) -> BoxFuture<()> {
         let node = self.node();
