@@ -214,8 +214,13 @@ fn check_named(found: &[Finding], lasting: &LastingFault) -> Checked {
 /// Returns whether the fault is on the very disk that the finding names.
 fn can_stall(lasting: &LastingFault, finding: &Finding) -> bool {
     let named = if finding.problem.contains("its WAL") { Device::Wal } else { Device::Store };
-    let is_named = lasting.members.iter().any(|host| names(finding, *host));
-    is_named && lasting.device() == Some(named) && lasting.delay_us > SLOW_SYNC_US
+    is_blamed(lasting, finding)
+        && lasting.device() == Some(named)
+        && lasting.delay_us > SLOW_SYNC_US
+}
+
+fn is_blamed(lasting: &LastingFault, finding: &Finding) -> bool {
+    lasting.members.iter().any(|host| names(finding, *host))
 }
 
 fn check_explained(
@@ -244,6 +249,15 @@ fn check_explained(
             }
             DELAY => !absent.is_empty() || faults.iter().any(|it| it.delay_us > 10 * MS),
             "stalled-disk" => faults.iter().any(|it| can_stall(it, finding)),
+            "out-of-service" if finding.problem.contains("its disk") => {
+                faults.iter().any(|it| it.device().is_some() && is_blamed(it, finding))
+            }
+            // A member also falls behind if the entries reach it late, or if it has been away.
+            "out-of-service" | "not-in-quorum" => {
+                let ends = faults.iter().flat_map(|it| &it.links).map(|(_, to)| to);
+                let members = faults.iter().flat_map(|it| &it.members);
+                is_troubled && members.chain(ends).chain(absent).any(|host| names(finding, *host))
+            }
             "frequent-elections" => elections >= ELECTIONS_FREQUENT,
             "no-leader" | "several-leaders" | "catching-up" | "not-serving" => is_troubled,
             kind => is_troubled && (UNCONNECTED.contains(&kind) || kind.starts_with("keyspace-")),
