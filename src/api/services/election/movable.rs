@@ -101,7 +101,10 @@ impl MovableObserver {
 
         let node = detour.node();
         let opening = client.observe(pb::LeaderRequest { name: self.name.clone() });
-        let opened = until(&**node.clock(), node.now() + node.request_timeout(), opening).await;
+        let opened = biased_select! {
+            opened = until(&**node.clock(), node.now() + node.request_timeout(), opening) => opened,
+            () = detour.until_failed(host) => None,
+        };
         if let Some(Ok(response)) = opened {
             self.remote = Some((host, response.into_inner()));
             self.local.range_watch = None;
