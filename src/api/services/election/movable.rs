@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_engine::io::{biased_select, until};
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_client::ElectionClient;
-use quorate_kv::types::NodeId;
+use quorate_kv::types::{ApiError, NodeId};
 use tonic::{Code, Status, Streaming};
 
 pub(super) struct MovableObserver {
@@ -46,6 +46,8 @@ impl MovableObserver {
                     self.detour.as_ref().expect("the stream has moved").pause().await;
                     continue;
                 }
+                // An open stream outlasts a loss of the quorum, even if it has to read its leader again.
+                Err(status) if self.sent_revision.is_some() && is_timeout(&status) => continue,
                 Err(status) => return Err(status),
             };
 
@@ -111,4 +113,8 @@ impl MovableObserver {
             self.has_just_moved = true;
         }
     }
+}
+
+fn is_timeout(status: &Status) -> bool {
+    status.message() == Status::from(ApiError::Timeout).message()
 }
