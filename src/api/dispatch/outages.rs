@@ -18,7 +18,7 @@ use crate::api::rpc_table::{Kind, Rpc};
 use crate::api::services::watch::relay;
 use crate::member::NodeHandle;
 use quorate_engine::io::biased_select;
-use quorate_kv::types::{GroupId, NodeId};
+use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
@@ -212,7 +212,10 @@ impl Services {
     }
 }
 
+/// Like etcd's, the Lock and Election services give their timeouts the code UNKNOWN.
 fn is_unavailable(response: &Response<Body>) -> bool {
-    Status::from_header_map(response.headers())
-        .is_some_and(|it| it.code() == tonic::Code::Unavailable)
+    Status::from_header_map(response.headers()).is_some_and(|status| {
+        status.code() == tonic::Code::Unavailable
+            || status.message() == Status::from(ApiError::Timeout).message()
+    })
 }
