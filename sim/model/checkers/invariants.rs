@@ -96,11 +96,15 @@ quorate_dst::rules! {
     "hash-kv": "replicas with the same revision and compact revision return the same HashKV",
     // Waits.
     "client-not-redirected": "three election timeouts after one member has hung or was cut off, a client with all endpoints is served",
+    "fault-not-masked": "three election timeouts after its fault began, a member that reaches a serving peer serves its clients, whatever their library",
+    "worse-than-waiting": "an outage fails no call and loses no lease that could have waited for its end",
+    "stream-interrupted": "a watch or an `Observe` whose connection lasts outlives any outage, without a gap or a repetition",
+    "hung-voter-counted": "only the member whose WAL hangs fails the health checks, and no removal relies on its vote",
     "readyz-wrong": "a member that serves no write or no read for several seconds does not always call itself ready",
     "diagnosis-missing": "`diagnose` names each lasting fault and its member",
     "diagnosis-wrong": "`diagnose` finds only what a fault explains, and nothing in a healthy cluster",
     "gives-up-early": "a slow cluster with a fitting election timeout serves each request at its first attempt, and its members stop cleanly",
-    "waits-without-leader": "a keep-alive or watch stream that requires a leader ends three election timeouts after its member has lost the leader",
+    "waits-without-leader": "a keep-alive or watch stream that requires a leader ends five election timeouts after its member has noticed that no member in its reach has one",
     "held-lease-lost": "while a quorum keeps its leader, a client with all endpoints keeps its leases although one member fails or is cut off",
     "deadline-early": "a member reports an exceeded deadline only once the call's own timeout has passed",
     // Identity.

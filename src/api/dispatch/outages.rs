@@ -20,7 +20,7 @@ use crate::api::rpc_table::{Kind, Rpc};
 use crate::api::services::watch::relay;
 use crate::member::NodeHandle;
 use quorate_engine::io::biased_select;
-use quorate_kv::types::{GroupId, NodeId};
+use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
@@ -153,7 +153,11 @@ impl Services {
                     return std::future::pending().await;
                 };
 
-                let response = detour.channel(host, None).call(detour.request(body)).await;
+                let call = detour.channel(host, None).call(detour.request(body));
+                let response = biased_select! {
+                    response = call => response,
+                    () = detour.until_failed(host) => continue,
+                };
                 if let Some(response) = response.ok().filter(|it| !is_unavailable(it)) {
                     return forwarding::accept(detour.node(), response);
                 }
@@ -185,7 +189,13 @@ impl Services {
             }
         }
 
-        match detour.channel(host, None).call(forwarded).await {
+        let call = detour.channel(host, None).call(forwarded);
+        let outcome = biased_select! {
+            outcome = call => outcome,
+            () = detour.until_failed(host), if is_kept && peeked.is_repeatable() => return Ok(None),
+        };
+
+        match outcome {
             Ok(response) => Ok(Some(forwarding::accept(&self.node, response))),
             Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
             Err(status) => Err(status),
@@ -206,7 +216,10 @@ impl Services {
     }
 }
 
+/// Like etcd's, the Lock and Election services give their timeouts the code UNKNOWN.
 fn is_unavailable(response: &Response<Body>) -> bool {
-    Status::from_header_map(response.headers())
-        .is_some_and(|it| it.code() == tonic::Code::Unavailable)
+    Status::from_header_map(response.headers()).is_some_and(|status| {
+        status.code() == tonic::Code::Unavailable
+            || status.message() == Status::from(ApiError::Timeout).message()
+    })
 }

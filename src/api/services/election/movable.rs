@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_engine::io::{biased_select, until};
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_client::ElectionClient;
-use quorate_kv::types::NodeId;
+use quorate_kv::types::{ApiError, NodeId};
 use tonic::{Code, Status, Streaming};
 
 pub(super) struct MovableObserver {
@@ -46,6 +46,8 @@ impl MovableObserver {
                     self.detour.as_ref().expect("the stream has moved").pause().await;
                     continue;
                 }
+                // An open stream outlasts a loss of the quorum, even if it has to read its leader again.
+                Err(status) if self.sent_revision.is_some() && is_timeout(&status) => continue,
                 Err(status) => return Err(status),
             };
 
@@ -101,11 +103,18 @@ impl MovableObserver {
 
         let node = detour.node();
         let opening = client.observe(pb::LeaderRequest { name: self.name.clone() });
-        let opened = until(&**node.clock(), node.now() + node.request_timeout(), opening).await;
+        let opened = biased_select! {
+            opened = until(&**node.clock(), node.now() + node.request_timeout(), opening) => opened,
+            () = detour.until_failed(host) => None,
+        };
         if let Some(Ok(response)) = opened {
             self.remote = Some((host, response.into_inner()));
             self.local.range_watch = None;
             self.has_just_moved = true;
         }
     }
+}
+
+fn is_timeout(status: &Status) -> bool {
+    status.message() == Status::from(ApiError::Timeout).message()
 }
