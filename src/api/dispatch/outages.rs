@@ -60,8 +60,9 @@ impl Services {
         request: Request<Body>,
         in_flight: Option<InFlight>,
     ) -> Result<Response<Body>, Status> {
-        let node = &self.node;
+        let node = &self.node.clone();
         let (mut request, peeked) = Peeked::from(rpc, request).await?;
+        let deadline = node.now() + node.request_timeout();
 
         let credentials = Credentials::of(request.headers(), request.extensions());
         let needs_quorum = !peeked.is_serializable() || credentials.are_ahead_of(node);
@@ -73,7 +74,11 @@ impl Services {
         let is_forwardable =
             !peeked.is_health_probe() && request.extensions().get::<Provisional>().is_none();
         let outage = node.lasting_outage();
-        let substitute = outage.filter(|_| is_forwardable).and_then(|_| node.substitute());
+        let substitute = match (outage, is_forwardable) {
+            (Some(_), true) if needs_quorum => node.substitute(),
+            (Some(_), true) => node.substitute().or_else(|| node.source_of_relayed()),
+            _ => None,
+        };
 
         if let Some(host) = substitute {
             if rpc.kind == Kind::BidiStream {
@@ -94,8 +99,23 @@ impl Services {
         }
 
         let is_patient = is_patient_write(rpc, request.headers());
-        let response = self.call_here_or_repeat(rpc, request, peeked, in_flight).await;
-        Ok(if is_patient { reword_unsent_write(response) } else { response })
+        let has_deadline = needs_quorum && rpc.service() == "etcdserverpb.KV";
+        let call = self.call_here_or_repeat(rpc, request, peeked, in_flight);
+        if is_patient {
+            return Ok(reword_unsent_write(call.await));
+        }
+
+        // The wait for an election counts towards the request's time. With a leader, a read may be long.
+        let is_late = async {
+            node.sleep_until(deadline + node.election_timeout() / 20).await;
+            if node.has_leader() {
+                std::future::pending().await
+            }
+        };
+        biased_select! {
+            response = call => Ok(response),
+            () = is_late, if has_deadline => Err(ApiError::Timeout.into()),
+        }
     }
 
     /// A tunnel would be as lossy as the link to the leader, so only the client can avoid that.
@@ -159,7 +179,7 @@ impl Services {
                     () = detour.until_failed(host) => continue,
                 };
                 if let Some(response) = response.ok().filter(|it| !is_unavailable(it)) {
-                    return forwarding::accept(detour.node(), response);
+                    return forwarding::accept(detour.node(), host, response);
                 }
             }
         };
@@ -189,6 +209,13 @@ impl Services {
             }
         }
 
+        // The host can be behind the member that has answered an earlier request.
+        let relayed = self.node.relayed_index();
+        let is_outdated = |response: &Response<Body>| {
+            peeked.is_serializable()
+                && forwarding::applied_index(response).is_some_and(|it| it < relayed)
+        };
+
         let call = detour.channel(host, None).call(forwarded);
         let outcome = biased_select! {
             outcome = call => outcome,
@@ -196,7 +223,8 @@ impl Services {
         };
 
         match outcome {
-            Ok(response) => Ok(Some(forwarding::accept(&self.node, response))),
+            Ok(response) if is_kept && is_outdated(&response) => Ok(None),
+            Ok(response) => Ok(Some(forwarding::accept(&self.node, host, response))),
             Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
             Err(status) => Err(status),
         }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_kv::types::NodeId;
 use quorate_kv::types::auth::PasswordId;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -98,7 +99,11 @@ pub(crate) fn applied_index(response: &Response<Body>) -> Option<u64> {
 }
 
 /// Prepares `host`'s response to a detour for the client. `node` is the keyspace's replica on this member.
-pub(crate) fn accept(node: &NodeHandle, host: NodeId, mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn accept(
+    node: &NodeHandle,
+    host: NodeId,
+    mut response: Response<Body>,
+) -> Response<Body> {
     if let Some(index) = applied_index(&response) {
         node.note_relayed_index(host, index);
     }

@@ -64,6 +64,27 @@ fn a_leader_with_a_hung_store_hands_over() {
 }
 
 #[test]
+fn a_leader_whose_applying_is_stuck_hands_over_unless_all_are_stuck() {
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let follower = cluster.follower(ROOT);
+    for id in cluster.ids() {
+        cluster.slot(id).apply_stalled_until_us = FOREVER_US;
+    }
+    cluster.put(follower, ROOT, "k", "v");
+
+    cluster.run(5_000);
+    assert_eq!(cluster.leader(ROOT), Some(leader));
+
+    let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
+    let follower = cluster.follower(ROOT);
+    cluster.slot(leader).apply_stalled_until_us = FOREVER_US;
+    cluster.write(follower, ROOT, "k", "v").unwrap();
+
+    cluster.run(5_000);
+    assert!(cluster.leader(ROOT).is_some_and(|it| it != leader));
+}
+
+#[test]
 fn a_leader_that_is_cut_off_from_one_follower_hands_over_to_the_other() {
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     let [cut_off, connected] = cluster.others(leader).try_into().unwrap();

@@ -83,7 +83,8 @@ impl<M: StateMachine> Core<M> {
         }
 
         // Only the leader can answer for the leases, and it needs the applied state for that.
-        let is_willing = |id: &NodeId| self.leadership.is_willing(&self.facts, self.state(group), *id);
+        let is_willing =
+            |id: &NodeId| self.leadership.is_willing(&self.facts, self.state(group), *id);
         if let Some(mut able) = self.health.members_that_apply(&self.facts, group) {
             able.retain(is_willing);
             if !able.is_empty() {
