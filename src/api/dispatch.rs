@@ -7,6 +7,7 @@
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
 //! the path identifies the service, so a put pays for nothing else.
 
+mod clearance;
 mod deadline;
 mod entry;
 pub mod http_endpoints;

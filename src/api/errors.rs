@@ -86,6 +86,15 @@ pub fn catching_up(why: &CatchingUp) -> Status {
     Status::unavailable(format!("quorate: {}", why.describe("keyspace")))
 }
 
+/// Compares the message, because the lock and election services send every error with the code UNKNOWN.
+pub(crate) fn is_timeout(status: &Status) -> bool {
+    status.message() == Status::from(ApiError::Timeout).message()
+}
+
+pub(crate) fn is_no_leader(status: &Status) -> bool {
+    status.message() == Status::from(ApiError::NoLeader).message()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

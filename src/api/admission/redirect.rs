@@ -9,11 +9,11 @@
 //! wait here, as they would with etcd.
 
 use super::require_leader::{is_go_client, needs_leader};
+use crate::api::errors::is_no_leader;
 use crate::api::rpc_table::{Kind, Rpc};
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::lock;
 use quorate_etcd_api::grpc::headers;
-use quorate_kv::types::ApiError;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -87,10 +87,6 @@ pub(crate) fn reword_unsent_write(response: Response<Body>) -> Response<Body> {
         Some(_) => Status::deadline_exceeded("context deadline exceeded").into_http(),
         None => response,
     }
-}
-
-fn is_no_leader(status: &Status) -> bool {
-    status.message() == Status::from(ApiError::NoLeader).message()
 }
 
 /// Identifies the attempts of one call: they have the same request and the same deadline.

@@ -135,8 +135,8 @@ fn elections(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         found.add(
             "frequent-elections",
             format!(
-                "keyspace {} has elected a leader {} times in the last ten minutes, and each \
-                 election restarts the TTLs of its leases",
+                "keyspace {} has elected a leader {} times in the last ten minutes. Unless a change \
+                 was planned, it has restarted the TTLs of its leases",
                 printable(most.label("keyspace")),
                 most.value
             ),

@@ -13,6 +13,7 @@ use crate::api::admission::redirect::{
     call_key, is_patient_write, is_repeated_elsewhere, refusal, reword_unsent_write,
 };
 use crate::api::admission::require_leader::{has_given_up_on_leader, needs_leader};
+use crate::api::errors::{is_no_leader, is_timeout};
 use crate::api::relay_channels::is_withheld;
 use crate::api::routing::detour::Detour;
 use crate::api::routing::forwarding::{self, Hop};
@@ -246,8 +247,7 @@ impl Services {
 
 /// Like etcd's, the Lock and Election services give their timeouts the code UNKNOWN.
 fn is_unavailable(response: &Response<Body>) -> bool {
-    Status::from_header_map(response.headers()).is_some_and(|status| {
-        status.code() == tonic::Code::Unavailable
-            || status.message() == Status::from(ApiError::Timeout).message()
+    Status::from_header_map(response.headers()).is_some_and(|it| {
+        it.code() == tonic::Code::Unavailable || is_timeout(&it) || is_no_leader(&it)
     })
 }

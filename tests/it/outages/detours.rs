@@ -309,3 +309,36 @@ fn a_watch_of_a_placed_keyspace_outlasts_its_host_and_learns_of_a_lost_quorum() 
         wait::Wait::seconds(30).every_ms(25).until_async("no leader", is_told).await;
     });
 }
+
+#[requires(strace)]
+#[test]
+fn calls_that_stay_at_the_member_are_checked_against_the_current_rights() {
+    let cluster = Cluster::start("detour-clearance", 3, &[]);
+
+    runtime().block_on(async {
+        let [leader, victim, _] = roles(&cluster).await.map(|at| &cluster.members[at]);
+        enable_auth(leader);
+        ok(leader, &[ROOT, "user", "add", "former:secret"]);
+        ok(leader, &[ROOT, "user", "grant-role", "former", "root"]);
+        let former = log_in(victim, "former", "secret").await;
+
+        let _tracer = stop_applying(victim, leader, &[ROOT]);
+        wait::until("the outage", || {
+            let page = http_get(&victim.client(), "/metrics").expect("a page").1;
+            page.contains("quorate_out_of_service{")
+        });
+        ok(leader, &[ROOT, "user", "revoke-role", "former", "root"]);
+
+        // The member has applied neither this login nor the revocation.
+        let root = log_in(victim, "root", "secret").await;
+        let mut member = pb::maintenance_client::MaintenanceClient::new(channel(&victim.client()));
+        let status = |token| with(&[("token", token)], pb::StatusRequest {});
+        let hash = |token| with(&[("token", token)], pb::HashKvRequest::default());
+
+        member.status(status(&root)).await.expect("a status");
+        member.hash_kv(hash(&root)).await.expect("a hash");
+        let denied = member.hash_kv(hash(&former)).await.expect_err("no longer root");
+        assert_eq!(denied.code(), Code::PermissionDenied);
+        member.status(pb::StatusRequest {}).await.expect_err("no user");
+    });
+}

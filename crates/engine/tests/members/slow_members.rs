@@ -68,7 +68,7 @@ fn a_leader_whose_applying_is_stuck_hands_over_unless_all_are_stuck() {
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     let follower = cluster.follower(ROOT);
     for id in cluster.ids() {
-        cluster.slot(id).apply_stalled_until_us = FOREVER_US;
+        cluster.hold_applies(id);
     }
     cluster.put(follower, ROOT, "k", "v");
 
@@ -77,7 +77,8 @@ fn a_leader_whose_applying_is_stuck_hands_over_unless_all_are_stuck() {
 
     let (mut cluster, leader) = Cluster::led(3, 1, |_| {});
     let follower = cluster.follower(ROOT);
-    cluster.slot(leader).apply_stalled_until_us = FOREVER_US;
+    cluster.run(6_000);
+    cluster.hold_applies(leader);
     cluster.write(follower, ROOT, "k", "v").unwrap();
 
     cluster.run(5_000);

@@ -4,12 +4,13 @@
 //! proclamation, as it can after a compaction, but gets none twice.
 
 use super::Observer;
+use crate::api::errors;
 use crate::api::routing::detour::Detour;
 use bytes::Bytes;
 use quorate_engine::io::{biased_select, until};
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_client::ElectionClient;
-use quorate_kv::types::{ApiError, NodeId};
+use quorate_kv::types::NodeId;
 use tonic::{Code, Status, Streaming};
 
 pub(super) struct MovableObserver {
@@ -47,7 +48,9 @@ impl MovableObserver {
                     continue;
                 }
                 // An open stream outlasts a loss of the quorum, even if it has to read its leader again.
-                Err(status) if self.sent_revision.is_some() && is_timeout(&status) => continue,
+                Err(status) if self.sent_revision.is_some() && errors::is_timeout(&status) => {
+                    continue;
+                }
                 Err(status) => return Err(status),
             };
 
@@ -113,8 +116,4 @@ impl MovableObserver {
             self.has_just_moved = true;
         }
     }
-}
-
-fn is_timeout(status: &Status) -> bool {
-    status.message() == Status::from(ApiError::Timeout).message()
 }
