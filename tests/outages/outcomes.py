@@ -10,6 +10,8 @@ from workload import QUIET, WAITS, History
 
 # A busy watch without an event for this long is silent, and a waiter that gets a free lock no sooner is late.
 SILENCE_SECONDS = 3
+# The time for a member to lose its leader, and for the five election timeouts after which it says so.
+TOLD_SECONDS = 7
 # Two runs of one server differ by this much, because elections and reconnections wait for random times.
 SLACK_SECONDS = 2.5
 # It is chance how far a call has got that began before the fault, or this soon after it.
@@ -108,7 +110,8 @@ def find_silences(watch: Command, history: History) -> Iterator[Mishap]:
         since = history.fault + second
         until = since + SILENCE_SECONDS
         # A watch that requires a leader asks to be ended rather than left silent.
-        was_told = watch.operation == "watch-leader" and watch.ended and watch.ended < until
+        due = max(until, max(history.fault, watch.began) + TOLD_SECONDS)
+        was_told = watch.operation == "watch-leader" and watch.ended and watch.ended < due
 
         if watch.began <= since and not was_told and not any(since <= at < until for at, _ in watch.events):
             yield mishap(watch, SILENT, at=second)

@@ -41,6 +41,10 @@ impl Credentials {
         }
     }
 
+    pub(crate) fn into_token(self) -> Option<String> {
+        self.token
+    }
+
     /// Returns the login for a simple token, if this member knows it without catching up.
     pub(crate) fn known_login(&self, node: &NodeHandle) -> Option<Login> {
         node.known_token_login(self.token.as_ref().filter(|_| !node.has_migration())?)

@@ -8,12 +8,14 @@
 //! it spends only a few of a call's attempts. Once a call keeps coming back, the calls of that connection
 //! wait here, as they would with etcd.
 
+use super::authentication::Credentials;
 use super::require_leader::{is_go_client, needs_leader};
 use crate::api::errors::is_no_leader;
 use crate::api::rpc_table::{Kind, Rpc};
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::lock;
 use quorate_etcd_api::grpc::headers;
+use quorate_kv::types::GroupId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -74,10 +76,16 @@ pub(crate) fn reword_failed_login(response: Response<Body>, needs_leader: bool) 
     }
 }
 
-/// Returns whether the call is a write that etcd keeps until there is a leader, and is from the client.
+/// Returns whether the call is a write that etcd keeps until there is a leader, and may be from the client.
+/// etcd's grpc-proxy passes the error on to it, but shows only that it is written in Go.
 pub(crate) fn is_patient_write(rpc: &Rpc, headers: &HeaderMap) -> bool {
-    let is_one_command = matches!(rpc.service(), "etcdserverpb.KV" | "etcdserverpb.Auth");
-    is_one_command && !rpc.may_be_repeatable() && is_go_client(headers) && !needs_leader(headers)
+    let is_write = match rpc.service() {
+        "etcdserverpb.KV" | "etcdserverpb.Auth" => !rpc.may_be_repeatable(),
+        _ => rpc.waits_for_turn() || matches!(rpc.method(), "Unlock" | "Proclaim" | "Resign"),
+    };
+    let is_go = is_go_client(headers)
+        || headers.get("user-agent").is_some_and(|it| it.as_bytes().starts_with(b"grpc-go/"));
+    is_write && is_go && !needs_leader(headers)
 }
 
 /// Rewords the error of a write that has waited for a leader in vain, and so was never proposed. The client
@@ -109,6 +117,8 @@ struct State {
     /// When the latest respite ends, and how long it is.
     respite: Option<(Mono, Duration)>,
     tolerated: u32,
+    /// Those of the latest stream that was sent away.
+    credentials: Option<(GroupId, Credentials)>,
 }
 
 #[derive(Debug)]
@@ -122,6 +132,15 @@ impl Refusals {
     /// Returns whether the connection's calls are left alone, because they have nowhere else to go.
     pub fn has_respite(&self, now: Mono) -> bool {
         lock(&self.0).respite.is_some_and(|(end, _)| now < end)
+    }
+
+    pub fn note_stream_sent_away(&self, group: GroupId, credentials: Credentials) {
+        lock(&self.0).credentials = Some((group, credentials));
+    }
+
+    pub fn credentials_sent_away(&self, group: GroupId) -> Option<Credentials> {
+        let (noted, credentials) = lock(&self.0).credentials.clone()?;
+        (noted == group).then_some(credentials)
     }
 
     /// Counts a call at a member that is merely slow. Returns whether it is one of the first.

@@ -174,7 +174,13 @@ impl Detour {
             && self.substitute().is_none()
             && node.may_be_served_elsewhere(self.group())
             && !refusals.has_respite(node.now());
-        must_leave.then(|| refusal(self.rpc, outage.reason()))
+        if !must_leave {
+            return None;
+        }
+
+        let credentials = Credentials::of(&self.headers(), &Default::default());
+        refusals.note_stream_sent_away(self.group(), credentials);
+        Some(refusal(self.rpc, outage.reason()))
     }
 
     /// Resolves with the `reason_to_leave` once there is one.

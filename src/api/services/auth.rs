@@ -84,6 +84,30 @@ impl AuthService<KeyspaceAccess> {
         Ok(header(&self.node, done.revision))
     }
 
+    /// Returns the token of a stream that this member has sent away from the same connection, if it still
+    /// has no way to issue a new one. etcd's Go client logs in before it reopens the stream, and would
+    /// otherwise miss events that are compacted by the time that it can.
+    async fn token_sent_away(
+        &self,
+        hasher: &Hasher<'_>,
+        request: &pb::AuthenticateRequest,
+    ) -> Option<String> {
+        let node = &self.node;
+        let credentials =
+            hasher.in_flight.as_ref()?.refusals()?.credentials_sent_away(node.group())?;
+        let is_stranded = node.outage().is_some() && node.substitute().is_none();
+        if !is_stranded || node.has_migration() || credentials.are_ahead_of(node) {
+            return None;
+        }
+
+        // The password may have changed elsewhere. The token has then ended there too.
+        let login = credentials.login(node, &self.options).await.ok()??;
+        let hash = node.auth().user(&login.caller.user)?.password_hash.clone();
+        let is_same_user = login.caller.user == request.name
+            && hasher.verify(&request.password, hash).await.ok()?;
+        credentials.into_token().filter(|_| is_same_user)
+    }
+
     fn hasher<T>(&self, request: &Request<T>) -> Hasher<'_> {
         let in_flight = request.extensions().get::<InFlight>().cloned();
         Hasher { node: &self.node, cost: self.options.bcrypt_cost, in_flight }
@@ -214,6 +238,11 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthenticateResponse>, Status> {
                 let hasher = self.hasher(&request);
                 let request = request.into_inner();
+                if let Some(token) = self.token_sent_away(&hasher, &request).await {
+                    let header = Some(header(&self.node, self.node.revision()));
+                    return Ok(Response::new(pb::AuthenticateResponse { header, token }));
+                }
+
                 self.node.view(Read::Users).await?;
                 let (token, revision) = match self.token_of_source(&hasher, &request).await? {
                     Some(token) => (token, self.node.revision()),

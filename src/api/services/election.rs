@@ -9,6 +9,7 @@ use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, prefix_range};
 use crate::api::admission::authentication::caller_of;
 use crate::api::responses::step_stream::unfold;
 use crate::member::NodeHandle;
+use bytes::Bytes;
 use movable::MovableObserver;
 use quorate_etcd_api::convert::key_value_to_proto;
 use quorate_etcd_api::proto::v3electionpb as pb;
@@ -80,13 +81,17 @@ impl Election for ElectionService<KeyspaceAccess> {
         mut request: Request<pb::LeaderRequest>,
     ) -> Result<Response<BoxStream<pb::LeaderResponse>>, Status> {
         let (recipe, detour) = (self.recipe(&request), request.extensions_mut().remove());
+        let resumed = movable::read_position(request.metadata());
         let name = request.into_inner().name;
-        let observer = Observer {
+        let mut observer = Observer {
             recipe,
             prefix: prefix_range(&name),
             responses: VecDeque::new(),
             range_watch: None,
         };
+        if let Some((key, revision)) = resumed {
+            observer.resume_after(key, revision);
+        }
 
         let step = |observer: Option<MovableObserver>| async move {
             let mut observer = observer?;
@@ -133,6 +138,17 @@ impl Observer {
                 return Ok(response);
             }
             self.step().await?;
+        }
+    }
+
+    /// Continues after the value that the leader's `key` got at `revision`. If that is impossible, the next
+    /// response is the current leader.
+    fn resume_after(&mut self, key: Bytes, revision: i64) {
+        self.responses.clear();
+        self.range_watch = None;
+        if self.prefix.contains(&key) {
+            self.range_watch =
+                self.recipe.watch(KeyRange::single(key), revision.saturating_add(1)).ok();
         }
     }
 

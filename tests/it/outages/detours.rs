@@ -129,6 +129,13 @@ fn calls_renewals_locks_and_observers_are_served_by_another_member() {
 
         // The read and the renewal begin before the member has noticed anything.
         let _tracer = stop_applying(victim, leader, &[]);
+        let proclaim = |value: &'static str| v3electionpb::ProclaimRequest {
+            leader: elected.clone(),
+            value: value.into(),
+        };
+        for value in ["2", "3"] {
+            elections(leader).proclaim(proclaim(value)).await.expect("a proclamation");
+        }
         let revision = write(leader, &[], "k").await;
         renewals.send(pb::LeaseKeepAliveRequest { id: waiter }).expect("it is open");
         let read = kv(victim).range(get("k")).await.expect("a read").into_inner();
@@ -137,9 +144,10 @@ fn calls_renewals_locks_and_observers_are_served_by_another_member() {
 
         locks(leader).unlock(v3lockpb::UnlockRequest { key }).await.expect("an unlock");
         in_time("the lock", waiting).await.expect("no panic").expect("the waiter gets the lock");
-        let proclaim = v3electionpb::ProclaimRequest { leader: elected, value: "2".into() };
-        elections(victim).proclaim(proclaim).await.expect("a proclamation");
-        assert_eq!(next_value().await, "2");
+        elections(victim).proclaim(proclaim("4")).await.expect("a proclamation");
+        for value in ["2", "3", "4"] {
+            assert_eq!(next_value().await, value);
+        }
 
         let large = pb::PutRequest { value: vec![7; 1 << 20].into(), ..put("large") };
         kv(victim).put(large).await.expect("a large put");

@@ -96,8 +96,12 @@ struct Watch {
 
 impl Watch {
     async fn open(member: &Member, metadata: Metadata<'_>) -> Watch {
+        Watch::open_on(channel(&member.client()), metadata).await
+    }
+
+    async fn open_on(connection: tonic::transport::Channel, metadata: Metadata<'_>) -> Watch {
         let (requests, receiver) = mpsc::unbounded_channel();
-        let mut client = pb::watch_client::WatchClient::new(channel(&member.client()));
+        let mut client = pb::watch_client::WatchClient::new(connection);
         let opened = client.watch(with(metadata, UnboundedReceiverStream::new(receiver))).await;
         Watch { requests, responses: opened.expect("a stream").into_inner() }
     }

@@ -171,6 +171,38 @@ fn a_login_without_a_quorum_fails_with_no_error_that_would_close_a_watch() {
 }
 
 #[test]
+fn a_client_with_a_password_can_reopen_the_watch_that_was_sent_away() {
+    let cluster = Cluster::start("redirect-reopen", 3, &[]);
+    let member = &cluster.members[0];
+    enable_auth(member);
+
+    runtime().block_on(async {
+        let connection = channel(&member.client());
+        let log_in = async |password: &str| {
+            let login = pb::AuthenticateRequest { name: "root".into(), password: password.into() };
+            let mut auth = pb::auth_client::AuthClient::new(connection.clone());
+            loop {
+                match auth.authenticate(from_go(login.clone())).await {
+                    Err(status) if status.message() == NOT_PROCESSED => {}
+                    outcome => return outcome.map(|it| it.into_inner().token),
+                }
+                tokio::time::sleep(Duration::from_millis(25)).await;
+            }
+        };
+
+        let token = log_in("secret").await.expect("a login");
+        let mut watch = Watch::open_on(connection.clone(), &[GO, ("token", &token)]).await;
+        watch.create("quiet").await;
+        cluster.members[1..].iter().for_each(|it| it.signal(Signal::STOP));
+        while watch.next().await.is_ok() {}
+
+        assert_eq!(log_in("secret").await.expect("it needs no quorum"), token);
+        Watch::open_on(connection.clone(), &[GO, ("token", &token)]).await.create("quiet").await;
+        log_in("wrong").await.expect_err("another password");
+    });
+}
+
+#[test]
 fn a_serializable_read_is_sent_elsewhere_only_if_its_token_is_too_new() {
     let cluster = Cluster::start("sem-redirect-token", 3, &[]);
     let address = cluster.members[0].client();

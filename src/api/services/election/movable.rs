@@ -1,17 +1,30 @@
 //! Continues an `Observe` stream at another member while this one cannot serve it.
 //!
-//! Wherever the stream continues, it begins with the current leader. Its client can therefore miss a
-//! proclamation, as it can after a compaction, but gets none twice.
+//! The stream resumes after the latest value that its client has got. A member that has compacted that
+//! revision begins with the current leader instead. If that skips a proclamation, the stream first waits
+//! for its own member, as a watch does.
 
 use super::Observer;
 use crate::api::errors;
 use crate::api::routing::detour::Detour;
+use crate::api::services::watch::relay::has_waited_out_compaction;
 use bytes::Bytes;
-use quorate_engine::io::{biased_select, until};
+use quorate_engine::io::{Mono, biased_select, until};
+use quorate_etcd_api::proto::mvccpb::KeyValue;
 use quorate_etcd_api::proto::v3electionpb as pb;
 use quorate_etcd_api::proto::v3electionpb::election_client::ElectionClient;
 use quorate_kv::types::NodeId;
-use tonic::{Code, Status, Streaming};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Request, Status, Streaming};
+
+/// The revision and the key of the latest value that the client has got.
+const POSITION: &str = "quorate-observed-bin";
+
+pub(super) fn read_position(metadata: &MetadataMap) -> Option<(Bytes, i64)> {
+    let position = metadata.get_bin(POSITION)?.to_bytes().ok()?;
+    let (revision, key) = position.split_first_chunk()?;
+    Some((position.slice_ref(key), i64::from_be_bytes(*revision)))
+}
 
 pub(super) struct MovableObserver {
     local: Observer,
@@ -19,8 +32,12 @@ pub(super) struct MovableObserver {
     /// `None` if the stream stays here.
     detour: Option<Detour>,
     remote: Option<(NodeId, Streaming<pb::LeaderResponse>)>,
-    /// The revision of the latest value that the client has got.
-    sent_revision: Option<i64>,
+    /// The latest value that the client has got.
+    sent: Option<KeyValue>,
+    /// Whether that has come from `remote`. Until then, `local` keeps its place.
+    is_local_outdated: bool,
+    /// Since when the other member has been unable to resume the stream.
+    gap_since: Option<Mono>,
     /// Whether nothing has been received since the stream last moved.
     has_just_moved: bool,
 }
@@ -32,7 +49,9 @@ impl MovableObserver {
             name,
             detour,
             remote: None,
-            sent_revision: None,
+            sent: None,
+            is_local_outdated: false,
+            gap_since: None,
             has_just_moved: false,
         }
     }
@@ -48,17 +67,51 @@ impl MovableObserver {
                     continue;
                 }
                 // An open stream outlasts a loss of the quorum, even if it has to read its leader again.
-                Err(status) if self.sent_revision.is_some() && errors::is_timeout(&status) => {
+                Err(status) if self.sent.is_some() && errors::is_timeout(&status) => {
                     continue;
                 }
                 Err(status) => return Err(status),
             };
 
-            let revision = response.kv.as_ref().map(|kv| kv.mod_revision);
-            let is_repeated = std::mem::replace(&mut self.sent_revision, revision) == revision;
-            if !(std::mem::take(&mut self.has_just_moved) && is_repeated) {
-                return Ok(response);
+            let is_first = std::mem::take(&mut self.has_just_moved);
+            if is_first && (response.kv == self.sent || self.returns_because_of_gap(&response)) {
+                continue;
             }
+
+            if self.remote.is_some() {
+                self.local.range_watch = None;
+                self.is_local_outdated = true;
+            }
+            self.sent = response.kv.clone();
+            self.gap_since = None;
+            return Ok(response);
+        }
+    }
+
+    /// Returns to this member if another's first `response` skips a proclamation, unless that has gone on
+    /// for too long.
+    fn returns_because_of_gap(&mut self, response: &pb::LeaderResponse) -> bool {
+        let (Some(detour), Some(_)) = (&self.detour, &self.remote) else { return false };
+        let (Some(sent), Some(next)) = (&self.sent, &response.kv) else { return false };
+        if next.create_revision != sent.create_revision || next.version <= sent.version + 1 {
+            return false;
+        }
+
+        let since = *self.gap_since.get_or_insert(detour.node().now());
+        let must_wait = !has_waited_out_compaction(detour, since);
+        if must_wait {
+            self.come_back();
+        }
+        must_wait
+    }
+
+    fn come_back(&mut self) {
+        self.remote = None;
+        self.has_just_moved = true;
+        if std::mem::take(&mut self.is_local_outdated)
+            && let Some(sent) = &self.sent
+        {
+            self.local.resume_after(sent.key.clone(), sent.mod_revision);
         }
     }
 
@@ -92,8 +145,7 @@ impl MovableObserver {
 
         if !matches!(received, Ok(Some(_))) {
             // This member finds out by itself whether the stream must end.
-            self.remote = None;
-            self.has_just_moved = true;
+            self.come_back();
             return Ok(None);
         }
         received
@@ -104,15 +156,20 @@ impl MovableObserver {
         let login = self.local.recipe.caller.as_ref();
         let mut client = ElectionClient::new(detour.channel(host, login));
 
+        let mut request = Request::new(pb::LeaderRequest { name: self.name.clone() });
+        if let Some(sent) = &self.sent {
+            let position = [&sent.mod_revision.to_be_bytes()[..], &sent.key].concat();
+            request.metadata_mut().insert_bin(POSITION, MetadataValue::from_bytes(&position));
+        }
+
         let node = detour.node();
-        let opening = client.observe(pb::LeaderRequest { name: self.name.clone() });
+        let opening = client.observe(request);
         let opened = biased_select! {
             opened = until(&**node.clock(), node.now() + node.request_timeout(), opening) => opened,
             () = detour.until_failed(host) => None,
         };
         if let Some(Ok(response)) = opened {
             self.remote = Some((host, response.into_inner()));
-            self.local.range_watch = None;
             self.has_just_moved = true;
         }
     }

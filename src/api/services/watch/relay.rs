@@ -96,7 +96,7 @@ enum Step {
 }
 
 /// Returns whether the stream must go on from a member that has compacted some of what it needs.
-pub(super) fn has_waited_out_compaction(detour: &Detour, since: Mono) -> bool {
+pub(crate) fn has_waited_out_compaction(detour: &Detour, since: Mono) -> bool {
     let node = detour.node();
     node.now().since(since) >= COMPACTED_TIMEOUTS * node.request_timeout()
 }
