@@ -52,11 +52,15 @@ impl NodeHandle {
 
     /// Resolves once the keyspace has long been without a leader, here and at the members in reach.
     pub async fn leader_lost(&self) {
-        let mut leaderless = 0;
+        let is_led = || self.has_leader() || self.substitute().is_some();
+
+        // A stream that was sent away and has come back does not begin to wait anew.
+        let elapsed = self.leaderless_for().div_duration_f32(self.election_timeout()) as u32;
+        let mut leaderless = if is_led() { 0 } else { elapsed.min(LEADERLESS_ELECTIONS - 1) };
+
         while leaderless < LEADERLESS_ELECTIONS {
             self.sleep_until(self.now() + self.election_timeout()).await;
-            let is_led = self.has_leader() || self.substitute().is_some();
-            leaderless = if is_led { 0 } else { leaderless + 1 };
+            leaderless = if is_led() { 0 } else { leaderless + 1 };
         }
     }
 }

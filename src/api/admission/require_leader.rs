@@ -42,7 +42,16 @@ pub(crate) async fn lacks_leader(node: &NodeHandle, rpc: &Rpc, headers: &http::H
     if reopens_stream && is_go_client(headers) {
         return has_given_up_on_leader(node);
     }
-    !node.finds_leader().await
+
+    // A member of etcd can take an election timeout longer to give up its leader. It accepts requests
+    // meanwhile, and serves them after a short outage.
+    if node.leaderless_for() < node.election_timeout() {
+        while !node.has_leader() && !has_given_up_on_leader(node) && !node.is_draining() {
+            node.sleep_until(node.now() + Duration::from_millis(1) + node.leaderless_for() / 20)
+                .await;
+        }
+    }
+    !node.has_leader()
 }
 
 /// Returns whether the request requires a leader, and the keyspace has had none since this member

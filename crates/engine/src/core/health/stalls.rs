@@ -4,6 +4,7 @@ use super::comparison::hung_ms;
 use crate::core::facts::Facts;
 use crate::types::health::Resource;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 /// An operation that takes longer is reported. Nothing fails or is retried because of it.
 const STALL_MS: u64 = 1_000;
@@ -37,8 +38,8 @@ impl Stalls {
 
             if ms < STALL_MS {
                 self.since_ms.remove(&disk);
-            } else if !self.since_ms.contains_key(&disk) {
-                self.since_ms.insert(disk, facts.now_ms.saturating_sub(ms));
+            } else if let Entry::Vacant(since_ms) = self.since_ms.entry(disk) {
+                since_ms.insert(facts.now_ms.saturating_sub(ms));
                 stalled.push(disk);
             }
         }
