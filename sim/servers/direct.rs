@@ -16,10 +16,9 @@ use http::{Request, Response};
 use http_body::{Body as _, Frame};
 use quorate::api::connection::server::{ConnectionInfo, RequestHandler as _};
 use quorate::api::dispatch::Front;
-use quorate_raft::types::prng::Prng;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -28,31 +27,6 @@ use tonic::body::Body;
 /// Maximum number of buffered frames per response. Beyond it, the member waits for the client to
 /// read.
 const PARTS_MAX: usize = 4;
-
-/// What one process knows of its clients' connections.
-#[derive(Default)]
-pub struct DirectClients(Mutex<Vec<DirectClient>>);
-
-struct DirectClient {
-    identity: Weak<Mutex<Prng>>,
-    connection: Arc<ConnectionInfo>,
-}
-
-impl DirectClients {
-    /// Without `delays`, the request gets a connection of its own.
-    fn connection_of(&self, delays: Option<&Delays>) -> Arc<ConnectionInfo> {
-        let Some(identity) = delays.map(Arc::downgrade) else { return Arc::default() };
-        let mut clients = lock(&self.0);
-        if let Some(known) = clients.iter().find(|it| it.identity.ptr_eq(&identity)) {
-            return known.connection.clone();
-        }
-
-        let connection = Arc::<ConnectionInfo>::default();
-        clients.retain(|it| it.identity.strong_count() > 0);
-        clients.push(DirectClient { identity, connection: connection.clone() });
-        connection
-    }
-}
 
 pub async fn send(
     world: &World,

@@ -25,6 +25,7 @@ mod connections;
 mod copies;
 mod damage;
 mod direct;
+mod direct_clients;
 mod disk;
 mod early_clients;
 mod embedded;

@@ -3,7 +3,7 @@
 //! Each process is a separate madsim node. madsim runs the destructors of a killed node's tasks at
 //! some later time, so disk and network operations from a dead process are ignored.
 
-use super::direct::DirectClients;
+use super::direct_clients::DirectClients;
 use super::hold::Hold;
 use super::run_state::Recorder;
 use super::timer_wheel::Sleep;

@@ -109,11 +109,10 @@ fn a_lease_loses_no_time_while_its_new_leader_cannot_renew_it() {
     let granted_ms = grant(&mut cluster, ROOT);
     cluster.run(17_000);
 
-    let next = cluster.follower(ROOT);
-    cluster.hold_applies(next);
+    hold_all_applies(&mut cluster);
     move_leader(&mut cluster, ROOT);
     cluster.run(5_000);
-    cluster.release_applies(next);
+    release_all_applies(&mut cluster);
     expect_expiry(&mut cluster, ROOT, granted_ms, TTL_MS + 5_000);
 }
 

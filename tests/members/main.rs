@@ -67,3 +67,16 @@ fn alarmed(cluster: &Cluster, id: NodeId) -> Vec<NodeId> {
     let alarms = cluster.view(id, ROOT).alarms(Some(AlarmKind::NoSpace));
     alarms.into_iter().map(|(member, _)| member).collect()
 }
+
+/// Keeps the leader from applying, and leaves it no better member to hand over to.
+fn hold_all_applies(cluster: &mut Cluster) {
+    for id in cluster.ids() {
+        cluster.hold_applies(id);
+    }
+}
+
+fn release_all_applies(cluster: &mut Cluster) {
+    for id in cluster.ids() {
+        cluster.release_applies(id);
+    }
+}

@@ -83,7 +83,7 @@ fn no_lease_expires_while_a_renewal_waits_at_the_leader() {
         grant(&mut cluster, leader, 2);
         let unused = Command::LeaseGrant { id: LeaseId(6), ttl_seconds: 2 };
         cluster.execute(leader, ROOT, unused).unwrap();
-        cluster.hold_applies(leader);
+        hold_all_applies(&mut cluster);
         cluster.put(leader, ROOT, "slow", "command");
         cluster.run(1_000);
         let member = if is_forwarded { cluster.others(leader)[0] } else { leader };
@@ -96,7 +96,7 @@ fn no_lease_expires_while_a_renewal_waits_at_the_leader() {
             })
         });
         cluster.run(4_000);
-        cluster.release_applies(leader);
+        release_all_applies(&mut cluster);
         let renewed = Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 2 });
         assert_eq!(cluster.wait(token), Ok(renewed));
         cluster.run(1_500);
@@ -177,7 +177,7 @@ fn a_renewal_that_clears_a_checkpoint_keeps_its_deadline() {
 
     // The renewal waits for this put, and then for its own proposal, which is never applied.
     let timeout_ms = cluster.member(leader).core.config().request_ms();
-    cluster.hold_applies(leader);
+    hold_all_applies(&mut cluster);
     cluster.put(leader, ROOT, "key", "value");
     cluster.run(100);
 
@@ -208,10 +208,11 @@ fn a_new_leader_counts_no_lease_before_it_has_applied_what_was_decided_before_it
         ask_about_lease(&mut cluster, leader, true),
         Ok(Answer::Extension(KvAnswer::KeptAlive { ttl_seconds: 10 }))
     );
+    hold_all_applies(&mut cluster);
     let token = cluster.ask(leader, |token| Action::Transfer { group: ROOT, token, to });
     assert_eq!(cluster.wait(token), Ok(Answer::Transferred));
     cluster.run(8_000);
-    cluster.release_applies(to);
+    release_all_applies(&mut cluster);
     cluster.run(9_000);
     assert_eq!(cluster.view(to, ROOT).leases().unwrap().len(), 1);
     cluster.run(5_000);

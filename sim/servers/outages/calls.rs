@@ -3,7 +3,6 @@
 use super::Scenario;
 use super::clients::{Library, User};
 use super::promises::{Observation, Service};
-use super::streams::BUSY_KEY;
 use crate::plan::{SECOND, pick};
 use crate::servers::rpc::Channel;
 use crate::servers::select::{First, race};
@@ -17,6 +16,9 @@ use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate_dst::timed::NEVER_US;
 use std::sync::Arc;
 use tonic::Status;
+
+/// A key that changes all the time. It is also the leader of `ELECTION`.
+pub const BUSY_KEY: &str = "busy/leader";
 
 /// Several times the members' request timeout.
 const DEADLINE_US: u64 = 30 * SECOND;

@@ -1,7 +1,6 @@
 //! The client libraries, behind one interface.
 
 use super::Scenario;
-use super::streams::Sighting;
 use crate::servers::retry::Client;
 use crate::servers::rpc::Channel;
 use crate::servers::spreading::{Policy, SpreadingClient};
@@ -23,6 +22,16 @@ pub enum Library {
 pub enum Connection {
     Go(SpreadingClient),
     Pinned(Channel),
+}
+
+/// What one stream has delivered.
+pub struct Sighting {
+    pub key: &'static str,
+    pub opened_us: u64,
+    /// The version of the last event, or of the key when the stream was opened.
+    pub version: i64,
+    /// The revision of each event, and when it arrived.
+    pub arrivals: Vec<(i64, u64)>,
 }
 
 /// A program that uses one of the libraries.

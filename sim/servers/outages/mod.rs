@@ -20,6 +20,7 @@ use super::world::{Keyspace, Role, World};
 use super::{keyspaces, operator, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND, pick};
+use calls::BUSY_KEY;
 use clients::{Library, User};
 use faults::Outage;
 use promises::{Observation, Timeline};
@@ -29,7 +30,7 @@ use quorate::kv::types::{ApiError, GroupId};
 use quorate_dst::kit::raft::Checked;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use streams::{BUSY_KEY, QUIET_KEY};
+use streams::QUIET_KEY;
 use tokio::sync::SetOnce;
 use tonic::Status;
 

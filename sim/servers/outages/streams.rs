@@ -2,7 +2,8 @@
 //!
 //! Nobody deletes the keys that they follow. So each event must have the next version of its key.
 
-use super::clients::{Connection, Library, User};
+use super::calls::BUSY_KEY;
+use super::clients::{Connection, Library, Sighting, User};
 use super::promises::{Observation, Service};
 use super::{Scenario, calls};
 use crate::checkers::invariants::control::control;
@@ -24,8 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::Status;
 
-/// A key that changes all the time. It is also the leader of `ELECTION`.
-pub const BUSY_KEY: &str = "busy/leader";
 /// A key that changes only before its watches are created, and at the end of the run.
 pub const QUIET_KEY: &str = "quiet";
 const ELECTION: &str = "busy";
@@ -41,16 +40,6 @@ pub struct Write {
     key: &'static str,
     revision: i64,
     at_us: u64,
-}
-
-/// What one stream has delivered.
-pub struct Sighting {
-    key: &'static str,
-    opened_us: u64,
-    /// The version of the last event, or of the key when the stream was opened.
-    version: i64,
-    /// The revision of each event, and when it arrived.
-    arrivals: Vec<(i64, u64)>,
 }
 
 pub async fn write(scenario: &Scenario, key: &'static str) {

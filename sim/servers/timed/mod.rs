@@ -213,6 +213,17 @@ impl TimedRun {
         Ok(())
     }
 
+    /// Returns the demands of a request that needs no quorum. A member with a bad disk may forward it.
+    fn local_demands(&self, host: usize) -> &'static [Demand] {
+        let checker = lock(&self.checker);
+        let mut begun = checker.faults.begun_by(self.now_us());
+
+        match begun.any(|fault| fault.device().is_some() && fault.affects(host)) {
+            true => &[Demand::Local, Demand::Read],
+            false => &[Demand::Local],
+        }
+    }
+
     /// Describes a request to the clients' keyspace that ends now.
     fn request(&self, what: &str, host: usize, demands: &[Demand], began_us: u64) -> Request {
         // A member without a replica forwards the request. A client may have to log in first.

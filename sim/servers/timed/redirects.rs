@@ -106,10 +106,14 @@ fn is_promised(run: &TimedRun, began_us: u64) -> bool {
     let [lasting] = &checker.faults.0[..] else { return false };
     let noticed_us = began_us.saturating_sub(NOTICE_ELECTIONS * plan.election_us());
 
+    // An isolated member cannot tell a loss of the others' quorum from a client without other endpoints. It
+    // then keeps that client, as etcd's would.
+    let calm_us = if lasting.fault == Fault::CutLink { lasting.from_us } else { noticed_us };
+
     matches!(lasting.fault, Fault::HungWal | Fault::HungStore | Fault::CutLink)
         && plan.members >= 3
         && lasting.from_us <= noticed_us
-        && run.world.hosts().all(|host| checker.has_run(host, noticed_us, run.now_us()))
+        && run.world.hosts().all(|host| checker.has_run(host, calm_us, run.now_us()))
 }
 
 fn check_round(began_us: u64, outcome: Result<(), Status>) -> Checked {

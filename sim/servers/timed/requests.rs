@@ -36,7 +36,7 @@ async fn send_one(run: Arc<TimedRun>, host: usize, mut rng: Prng) {
         6 => {
             let mut kv = KvClient::new(channel);
             let range = pb::RangeRequest { serializable: true, ..range() };
-            run.call(("a serializable read", host, &[Demand::Local]), kv.range(range)).await;
+            run.call(("a serializable read", host, run.local_demands(host)), kv.range(range)).await;
         }
         7 => {
             let mut cluster = ClusterClient::new(run.client.channel(host));

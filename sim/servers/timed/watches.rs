@@ -92,7 +92,8 @@ async fn follow(run: &TimedRun, host: usize) -> Result<(), Status> {
             refused => Err(Status::unauthenticated(format!("{refused:?}"))),
         }
     };
-    let Some(mut responses) = run.call(("a new watch", host, &[Demand::Local]), opening).await
+    let Some(mut responses) =
+        run.call(("a new watch", host, run.local_demands(host)), opening).await
     else {
         return Ok(());
     };

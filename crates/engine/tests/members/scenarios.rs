@@ -203,10 +203,10 @@ fn without_a_quorum_requests_time_out_and_service_comes_back_by_itself() {
     cluster.run(1_000);
     assert!(!cluster.answers.contains_key(&write) && !cluster.answers.contains_key(&read));
     let timeouts = [Error::Timeout, Error::TimeoutConnectionLost, Error::TimeoutLeaderFail];
-    for token in [write, read] {
-        let error = cluster.wait(token).unwrap_err();
-        assert!(timeouts.contains(&error), "{error:?}");
-    }
+    assert_eq!(cluster.wait(write), Err(Error::NoLeader), "it was never sent");
+    let error = cluster.wait(read).unwrap_err();
+    assert!(timeouts.contains(&error), "{error:?}");
+
     let write = cluster.put(ids[0], ROOT, "c", "3");
     cluster.start(ids[1]);
     cluster.wait(write).unwrap();
