@@ -158,6 +158,11 @@ impl NodeHandle {
             && self.voters_of(self.group()).iter().any(is_better)
     }
 
+    /// Returns whether this member keeps waiting for the CPU, unlike another one.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.shared.adverse_verdicts().is_some_and(|it| it.impairment == Some(Resource::Cpu))
+    }
+
     /// Returns whether `member` has lately synced what it should have, as far as this member has heard.
     pub(crate) fn counts_towards_quorum(&self, member: NodeId) -> bool {
         self.shared.adverse_verdicts().is_none_or(|verdicts| !verdicts.unsynced.contains(&member))

@@ -20,6 +20,7 @@ use super::unread_bodies::frame_cost;
 use http::uri::Authority;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -41,21 +42,29 @@ const ORIGINALS_MAX: usize = 16;
 
 /// The rewritten `:authority` values of one connection, as pairs of replacement and original.
 #[derive(Debug, Default)]
-pub struct OriginalAuthorities(Mutex<Vec<(Vec<u8>, Vec<u8>)>>);
+pub struct OriginalAuthorities {
+    pairs: Mutex<Vec<(Vec<u8>, Vec<u8>)>>,
+    has_seen_preface: AtomicBool,
+}
 
 impl OriginalAuthorities {
+    /// Returns whether the connection speaks HTTP/2, which is known before its first request.
+    pub(super) fn is_http2(&self) -> bool {
+        self.has_seen_preface.load(Relaxed)
+    }
+
     /// Returns the original `:authority` values that were replaced by `rewritten`. The list is
     /// empty if the value was not rewritten, which is the usual case. It can have several entries,
     /// because different values can get the same replacement.
     pub fn of(&self, rewritten: &str) -> Vec<String> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
         let same = all.iter().filter(|pair| pair.0 == rewritten.as_bytes());
         same.map(|pair| String::from_utf8_lossy(&pair.1).into_owned()).collect()
     }
 
     pub(crate) fn keep(&self, rewritten: Vec<u8>, original: Vec<u8>) -> Option<()> {
         let (mut all, pair) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), (rewritten, original));
+            (self.pairs.lock().unwrap_or_else(PoisonError::into_inner), (rewritten, original));
         if !all.contains(&pair) {
             (all.len() < ORIGINALS_MAX).then(|| all.push(pair))?;
         }
@@ -100,6 +109,7 @@ impl ScanState {
                     } else if known < PREFACE.len() {
                         return 0;
                     } else {
+                        originals.has_seen_preface.store(true, Relaxed);
                         *self = ScanState::Frames(PREFACE.len());
                     }
                 }

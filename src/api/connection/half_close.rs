@@ -5,6 +5,7 @@
 //! the input, or stops reading until it has responded. It is configured to do the latter, and this
 //! stream reads one byte ahead to notice the end of the input itself.
 
+use crate::api::admission::require_leader::is_go_client;
 use crate::api::hyper_runtime::sleep;
 use quorate_engine::io::{BoxFuture, Clock};
 use std::io;
@@ -29,6 +30,7 @@ const HASHING_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct LatestRequest {
     has_arrived: AtomicBool,
     is_http1: AtomicBool,
+    is_from_go_client: AtomicBool,
     is_cancellable: AtomicBool,
     is_hashing: AtomicBool,
 }
@@ -42,8 +44,16 @@ impl LatestRequest {
         self.is_http1.load(Relaxed)
     }
 
+    pub(super) fn is_from_go_client(&self) -> bool {
+        self.is_from_go_client.load(Relaxed)
+    }
+
     pub(super) fn set<B>(&self, request: &http::Request<B>) {
-        self.has_arrived.store(true, Relaxed);
+        if !self.has_arrived() {
+            self.has_arrived.store(true, Relaxed);
+            self.is_from_go_client.store(is_go_client(request.headers()), Relaxed);
+        }
+
         if request.version() < http::Version::HTTP_2 {
             let path = request.uri().path();
             self.is_http1.store(true, Relaxed);

@@ -8,6 +8,7 @@ pub(crate) mod port_kinds;
 mod read_throttle;
 mod scheduler;
 pub mod server;
+mod shedding;
 mod unread_bodies;
 mod whole_lines;
 

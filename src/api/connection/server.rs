@@ -21,6 +21,7 @@ use super::half_close::{HalfClose, LatestRequest};
 use super::lingering::Lingering;
 use super::read_throttle::{ReadThrottle, UNANSWERED_FRAMES_MAX};
 use super::scheduler::RunQueue;
+use super::shedding::Shedding;
 use super::unread_bodies::UnreadBodies;
 use super::whole_lines::{LineBudget, LineJoiner, ResponseBody};
 use crate::api::admission::authentication::CertificateName;
@@ -76,6 +77,12 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     #[doc(hidden)]
     fn election_timeout(&self) -> Duration {
         Duration::from_secs(1)
+    }
+
+    /// Returns whether this member gets less CPU time than it needs, unlike another one.
+    #[doc(hidden)]
+    fn is_starved(&self) -> bool {
+        false
     }
 
     /// Takes the receiver of inbound tunnels, through which other members forward client requests.
@@ -374,6 +381,7 @@ struct ClientThread<A> {
     answer: A,
     counters: Arc<Counters>,
     lines: Arc<LineBudget>,
+    shedding: Arc<Shedding>,
     /// Number of connections that this thread serves or that are queued for it.
     open: Arc<AtomicUsize>,
     stop: Arc<Stop>,
@@ -395,6 +403,7 @@ impl<A: RequestHandler> ClientThread<A> {
             answer,
             counters: counters.clone(),
             lines: Arc::new(LineBudget::new(counters.buffer_bytes_max(), clock.clone())),
+            shedding: Arc::new(Shedding::new(clock.clone())),
             open: worker.open.clone(),
             stop: Arc::default(),
             options: options.clone(),
@@ -445,7 +454,10 @@ impl<A: RequestHandler> ClientThread<A> {
     ) {
         // Nothing is sent on this channel. It closes when the last connection has dropped its sender.
         let (open, mut all_closed) = mpsc::channel(1);
-        self.serve(inbox, spawner, open).await;
+        biased_select! {
+            () = self.serve(inbox, spawner, open) => {},
+            () = self.shedding.notice_pauses(|| self.answer.is_starved()) => {},
+        }
         drop(listeners);
 
         let mut drained = pin!(all_closed.recv());
@@ -506,6 +518,7 @@ impl<A: RequestHandler> ClientThread<A> {
         let guard = ConnectionGuard(self.open.clone());
         let lines = LineJoiner::new(self.lines.clone());
         let is_relayed = matches!(inbound, Inbound::Member(_));
+        let shedding = self.shedding.clone();
         let names_users = self.options.secure.as_ref().is_some_and(|tls| tls.names_users());
         let waits = Waits::of(answer.election_timeout());
         let clock = self.clock.clone();
@@ -517,6 +530,9 @@ impl<A: RequestHandler> ClientThread<A> {
 
         async move {
             let _guard = guard;
+            if matches!(inbound, Inbound::New(..)) {
+                shedding.hold().await;
+            }
 
             // A stop leaves a new connection the time to send its first request.
             let first_request_due = clock.now() + waits.round_trips;
@@ -571,12 +587,24 @@ impl<A: RequestHandler> ClientThread<A> {
             let frames_max = if is_relayed { usize::MAX } else { UNANSWERED_FRAMES_MAX };
             let io = ReadThrottle::new(io, frames_max, unread.clone());
 
+            // A connection without a request is likely to be that of a client with other endpoints.
+            let originals = via.originals.clone();
+            let may_leave =
+                || originals.is_http2() && (latest.is_from_go_client() || !latest.has_arrived());
+            let mut shed = pin!(shedding.until_due(may_leave));
+            let mut may_shed = !is_relayed;
+
             let service = TowerToHyperService::new(HyperService {
                 answer,
                 connection: Arc::new((via, latest.clone(), lines.clone(), unread.clone())),
             });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             let served = std::future::poll_fn(|cx| {
+                if may_shed && shed.as_mut().poll(cx).is_ready() {
+                    may_shed = false;
+                    connection.as_mut().graceful_shutdown();
+                }
+
                 unread.enforce_limit();
                 connection.as_mut().poll(cx)
             });

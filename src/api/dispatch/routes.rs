@@ -86,6 +86,10 @@ impl RequestHandler for Front {
         self.0.node.election_timeout()
     }
 
+    fn is_starved(&self) -> bool {
+        self.0.node.is_starved()
+    }
+
     fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.0.node.tunnels()
     }

@@ -3,6 +3,7 @@
 mod detours;
 mod health;
 mod redirects;
+mod starvation;
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, channel};
