@@ -13,10 +13,11 @@
 //! they would have been read anyway. So nothing has to be known about the client. Open streams stay.
 
 use quorate_engine::io::{Clock, Mono};
-use std::sync::Arc;
+use quorate_engine::runtime::lock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 /// A timer that is this late shows a pause. Shorter ones, such as a CPU quota's, are cheaper to wait for.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -34,13 +35,19 @@ const SHED_PER_PAUSE_MAX: u32 = 16;
 pub(super) struct Shedding {
     clock: Arc<dyn Clock>,
     /// When the latest pause of a starved process has ended.
-    resumed: watch::Sender<Option<Mono>>,
+    resumed_at: Mutex<Option<Mono>>,
+    resumed: Notify,
     shed_since_pause: AtomicU32,
 }
 
 impl Shedding {
     pub fn new(clock: Arc<dyn Clock>) -> Shedding {
-        Shedding { clock, resumed: watch::Sender::new(None), shed_since_pause: AtomicU32::new(0) }
+        Shedding {
+            clock,
+            resumed_at: Mutex::new(None),
+            resumed: Notify::new(),
+            shed_since_pause: AtomicU32::new(0),
+        }
     }
 
     /// Never returns.
@@ -53,14 +60,15 @@ impl Shedding {
             let now = self.clock.now();
             if was_starved && now.since(due) >= PAUSE_MIN {
                 self.shed_since_pause.store(0, Relaxed);
-                self.resumed.send_replace(Some(now));
+                *lock(&self.resumed_at) = Some(now);
+                self.resumed.notify_waiters();
             }
         }
     }
 
     /// Delays a new connection that may replace one that was shed.
     pub async fn hold(&self) {
-        let Some(resumed) = *self.resumed.borrow() else { return };
+        let Some(resumed) = *lock(&self.resumed_at) else { return };
 
         let (now, release) = (self.clock.now(), resumed + READY + HELD);
         if (resumed + READY..release).contains(&now) {
@@ -70,13 +78,12 @@ impl Shedding {
 
     /// Resolves when a connection that has just become ready should get a GOAWAY, if `may_leave` then holds.
     pub async fn until_due(&self, may_leave: impl Fn() -> bool) {
-        let mut resumed = self.resumed.subscribe();
         let mut has_just_resumed =
-            resumed.borrow().is_some_and(|at| self.clock.now().since(at) < READY + HELD);
+            lock(&self.resumed_at).is_some_and(|at| self.clock.now().since(at) < READY + HELD);
 
         loop {
             if !std::mem::take(&mut has_just_resumed) {
-                resumed.changed().await.expect("`self` has the sender");
+                self.resumed.notified().await;
             }
 
             self.clock.sleep_until(self.clock.now() + READY).await;
