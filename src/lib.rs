@@ -7,7 +7,6 @@
 //! The Cargo feature `inside` exposes internal items for tests, benchmarks and the simulator.
 
 pub mod api;
-mod compat;
 pub mod member;
 #[doc(hidden)]
 pub mod migration;
@@ -22,13 +21,8 @@ pub use quorate_kv as kv;
 
 /// Writes and restores snapshot files in etcd's format.
 pub mod backup {
-    #[doc(hidden)]
-    pub use crate::compat::paths::backup_items::*;
     pub use quorate_backup::snapshot::*;
 }
-
-#[doc(hidden)]
-pub use crate::compat::paths::*;
 
 /// Returns the root of the source tree.
 #[cfg(test)]

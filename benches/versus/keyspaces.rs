@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-const IN_USE: &[&str] = &["awake", "unfolded"];
+const IN_USE: &[&str] = &["awake", "in_memory"];
 const ETCDS: usize = 100;
 
 pub async fn run(options: &Options, count: u64) {

@@ -20,7 +20,6 @@ pub mod reference_docs;
 
 pub mod allocator;
 mod client;
-mod compat;
 pub mod ctl;
 mod huge_pages;
 mod output_file;
@@ -28,9 +27,6 @@ pub mod server;
 #[doc(hidden)]
 pub mod signals;
 pub mod utl;
-
-#[doc(hidden)]
-pub use compat::*;
 
 use quorate::kv::types::etcd_version::{API_VERSION, ETCD_VERSION};
 use quorate_engine::types::version::QUORATE_VERSION;

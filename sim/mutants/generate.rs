@@ -19,8 +19,7 @@ const AREAS: &[(&str, &str)] = &[
     ("mvcc", "crates/kv/src/mvcc"),
 ];
 /// Files and directories that hold only test code, or only wrappers for earlier releases.
-const SKIPPED: &[&str] =
-    &["tests", "tests.rs", "harness.rs", "fuzz.rs", "arbitrary.rs", "compat.rs"];
+const SKIPPED: &[&str] = &["tests", "tests.rs", "harness.rs", "fuzz.rs", "arbitrary.rs"];
 
 /// Returns every possible mutant of the source under `root`.
 pub fn all(root: &Path) -> Result<Vec<Mutant>, String> {

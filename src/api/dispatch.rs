@@ -27,7 +27,7 @@ mod web_pages;
 pub use response::{CountedBody, ResponseFuture};
 pub use setup::Setup;
 
-use crate::api::connection::server::{OpenPort, Server, ServerOptions, yield_to_other_connections};
+use crate::api::connection::server::{OpenPort, Server, ServerOptions};
 use crate::api::dispatch::http_options::HttpOptions;
 use crate::api::health_checks::Checks;
 use crate::api::routing::detour::Destination;
@@ -49,7 +49,7 @@ use quorate_engine::tls::AcceptedConnection;
 use quorate_kv::types::limits::GRPC_OVERHEAD_BYTES;
 use routes::RouteCache;
 use std::sync::{Arc, Mutex};
-use tokio::sync::{SemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
 /// The services of one keyspace on one client thread. Cloning only increments a reference count.
 #[derive(Clone)]
@@ -63,15 +63,15 @@ struct Services {
     keyspace: Option<String>,
     destination: Arc<Destination>,
     routes: Mutex<RouteCache>,
-    kv: KvService<KeyspaceAccess>,
+    kv: KvService,
     watch: WatchService,
-    lease: LeaseService<KeyspaceAccess>,
-    cluster: ClusterService<KeyspaceAccess>,
-    maintenance: MaintenanceService<KeyspaceAccess>,
-    auth: AuthService<KeyspaceAccess>,
-    lock: LockService<KeyspaceAccess>,
-    election: ElectionService<KeyspaceAccess>,
-    keyspaces: KeyspacesService<KeyspaceAccess>,
+    lease: LeaseService,
+    cluster: ClusterService,
+    maintenance: MaintenanceService,
+    auth: AuthService,
+    lock: LockService,
+    election: ElectionService,
+    keyspaces: KeyspacesService,
     storage: StorageService,
     upgrade: UpgradeService,
 }
@@ -150,14 +150,6 @@ impl Front {
     }
     pub fn http(&self) -> &Arc<HttpOptions> {
         &self.0.setup.http
-    }
-    /// Lets one caller per thread proceed at a time. The server itself relies on its scheduler.
-    #[doc(hidden)]
-    pub async fn metrics_permit(&self) -> SemaphorePermit<'_> {
-        let turn =
-            self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");
-        yield_to_other_connections().await;
-        turn
     }
     /// Returns the counters of all client threads.
     pub fn shards(&self) -> &[Arc<Counters>] {

@@ -29,6 +29,3 @@ pub mod services;
 #[doc(hidden)]
 pub use hyper_runtime::Spawner;
 pub use quorate_etcd_api::{convert, grpc, proto};
-
-#[doc(hidden)]
-pub use crate::compat::paths::api_items::*;

@@ -184,7 +184,7 @@ impl LongReadQueue {
     }
 
     /// Returns whether any streamed response is registered for timeout checks (see
-    /// `NodeHandle::hold_response`). A finished response stays registered until the next call of
+    /// `NodeHandle::hold_suspendable_response`). A finished response stays registered until the next call of
     /// `expire_stalled`.
     pub fn has_held_responses(&self) -> bool {
         !lock(&self.held).is_empty()
@@ -383,18 +383,8 @@ impl NodeHandle {
     }
 
     /// Keeps the `state` of a streamed response between chunks, while the client is reading. If the
-    /// client exceeds one of the `timeouts`, the state is dropped, which aborts the response.
-    pub fn hold_response<T: Send + 'static>(
-        &self,
-        state: T,
-        timeouts: ResponseTimeouts,
-    ) -> HeldResponse<T> {
-        self.hold_suspendable_response(state, timeouts, |_| None)
-    }
-
-    /// Like `hold_response`, but a timeout suspends the response instead of aborting it. `suspend`
-    /// converts `state` to a form that holds no pages of the store, and that form is kept
-    /// indefinitely. If `suspend` returns `None`, the response is aborted.
+    /// client exceeds one of the `timeouts`, `suspend` converts `state` to a form that holds no pages of
+    /// the store, and that form is kept indefinitely. If `suspend` returns `None`, the response is aborted.
     pub fn hold_suspendable_response<T: Send + 'static>(
         &self,
         state: T,

@@ -58,8 +58,7 @@ fn long_reads(page: &mut Page, queue: &LongReadQueue) {
         page.one(name, kind, help, value);
     }
 
-    page.renamed(
-        "quorate_long_read_turns_total",
+    page.one(
         "quorate_long_read_time_slices_total",
         Type::Counter,
         "Number of time slices (about 0.5 ms each) spent on long reads, such as large Range \

@@ -77,6 +77,7 @@ impl WatchRegistry {
     }
     /// Sets the size of a stream's buffer and the number of records per catch-up pass. The
     /// simulator uses this to lower them.
+    #[cfg(any(test, feature = "inside"))]
     pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
         self.hub.set_buffer_bytes_max(buffer_bytes_max);
         self.catch_up_records = catch_up_records;

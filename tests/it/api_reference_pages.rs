@@ -80,7 +80,7 @@ struct Metric {
     labels: Option<Vec<String>>,
 }
 
-/// Parses Prometheus' text format, leaving out deprecated names.
+/// Parses Prometheus' text format.
 fn parse_metrics(text: &str) -> BTreeMap<String, Metric> {
     let mut metrics = BTreeMap::new();
     for family in text.split("# HELP ").skip(1) {
@@ -93,9 +93,7 @@ fn parse_metrics(text: &str) -> BTreeMap<String, Metric> {
         });
         let listed = LABELS_WHEN_UNHEALTHY.iter().find(|(other, _)| *other == name);
         let labels = from_series.or(listed.map(|it| it.1.iter().map(|&it| it.into()).collect()));
-        if !help.starts_with("Deprecated") {
-            metrics.insert(name.into(), Metric { kind: kind.into(), help: help.into(), labels });
-        }
+        metrics.insert(name.into(), Metric { kind: kind.into(), help: help.into(), labels });
     }
     metrics
 }

@@ -145,8 +145,10 @@ fn names_cannot_control_the_terminal() {
     member.start();
     member.wait_until_serving();
     output(ctl(&cluster, "keyspace zone m\x1b[2J z\x1b]0;title\x07"));
-    output(ctl(&cluster, "keyspace create shop --copies=1"));
-    for line in ["keyspace members", "keyspace members -w table", "keyspace where", "member list"] {
+    output(ctl(&cluster, "keyspace create shop --replicas=1"));
+    for line in
+        ["keyspace members", "keyspace members -w table", "keyspace placement", "member list"]
+    {
         let tool = tools().join("quoratectl");
         let line = format!("{} --endpoints={} {line}", tool.display(), cluster.endpoints());
         // `script` gives the command a terminal.

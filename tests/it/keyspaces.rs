@@ -322,8 +322,8 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         ok(member, &[&at, "user", "add", "root:pw"]);
         ok(member, &[&at, "auth", "enable"]);
     }
-    // A keyspace created with `--owner` has auth enabled from the start.
-    let created = ok(member, &["keyspace", "create", "owned", "--owner"]);
+    // A keyspace created with `--enable-auth` has auth enabled from the start.
+    let created = ok(member, &["keyspace", "create", "owned", "--enable-auth"]);
     let entry = |line: &str| {
         line.split_once('=').map(|(name, value)| (name.to_string(), value.to_string()))
     };
@@ -334,7 +334,8 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         put.args(["put", "k", "v"]).envs(env.iter().cloned()).output().expect("it runs").into()
     };
     assert_eq!((put(&env).stdout.as_str(), env.len()), ("OK\n", 3), "{created}");
-    ctl(member, &["keyspace", "create", "owned", "--owner"]).fails("keyspace owned already exists");
+    ctl(member, &["keyspace", "create", "owned", "--enable-auth"])
+        .fails("keyspace owned already exists");
     put(&env[..1]).fails("user name is empty");
     ctl(member, &["--keyspace=small", "get", "k0"]).fails("user name is empty");
     ok(member, &["--keyspace=small", "--user=root:pw", "get", "k0"]);
@@ -770,7 +771,7 @@ fn an_evicted_keyspace_is_loaded_unchanged() {
         http_get(&member.client(), "/metrics")
             .expect("a page")
             .1
-            .contains("\nquorate_keyspaces_unfolded 3\n")
+            .contains("\nquorate_keyspaces_in_memory 3\n")
     };
     Wait::seconds(90).until("the unused keyspaces are evicted", is_evicted);
     ok(member, &["keyspace", "suspend", "suspended"]);

@@ -88,7 +88,7 @@ fn a_keyspace_moves_ten_times_and_no_request_fails() {
     // The long election timeout prevents spurious elections on a busy machine.
     let cluster = Cluster::start("moves", 5, &["--election-timeout=3000"]);
     let members = &cluster.members;
-    ok(&members[0], &["keyspace", "create", "t", "--copies=3"]);
+    ok(&members[0], &["keyspace", "create", "t", "--replicas=3"]);
     static NEWEST: AtomicI64 = AtomicI64::new(1);
     static IS_DONE: AtomicBool = AtomicBool::new(false);
     let runtime = crate::harness::runtime;
@@ -119,27 +119,29 @@ fn replicas_of_a_lost_member_are_replaced_and_later_rebalanced() {
     let mut cluster = Cluster::start("lost", 4, &["--keyspace-lost-after=2s"]);
     let [first, .., last] = &mut cluster.members[..] else { unreachable!("there are four") };
     for n in 0..4 {
-        ok(first, &["keyspace", "create", &format!("t{n}"), "--copies=3"]);
+        ok(first, &["keyspace", "create", &format!("t{n}"), "--replicas=3"]);
         ok(first, &[&format!("--keyspace=t{n}"), "put", "k", &format!("of {n}")]);
     }
     (0..4).for_each(|n| drop(ok(first, &["keyspace", "create", &format!("everywhere{n}")])));
     let has = |copies| ctl(first, &["keyspace", "members"]).stdout.matches(copies).count();
     WAIT.until("each has three", || has(", 3, -") == 4);
     last.kill();
-    WAIT.until("copies are missed", || metric(first, "quorate_keyspaces_short_of_copies") == 3);
+    WAIT.until("copies are missed", || metric(first, "quorate_keyspaces_missing_replicas") == 3);
     WAIT.until("the others have all", || has(", 4, -") == 3 && has(", 0, away") == 1);
-    assert_eq!(metric(first, "quorate_keyspaces_short_of_copies"), 0);
+    assert_eq!(metric(first, "quorate_keyspaces_missing_replicas"), 0);
     first.wait_for_log(&["keyspace has moved", "a member was lost"]);
     last.start();
     WAIT.until("each has three again", || has(", 3, -") == 4);
     let leader_cells = format!(", all, -, {}, ", last.name);
     WAIT.until("it leads its share", || {
-        ok(first, &["keyspace", "where"]).matches(&leader_cells).count() == 1
+        ok(first, &["keyspace", "placement"]).matches(&leader_cells).count() == 1
     });
     assert!(ok(first, &["keyspace", "drain", &last.name]).contains(", 0, drained"));
-    let placements = ok(first, &["keyspace", "where"]);
+    let placements = ok(first, &["keyspace", "placement"]);
     assert!(placements.contains(", a member was drained\n"), "{placements}");
-    WAIT.until("it leads nothing", || !ok(first, &["keyspace", "where"]).contains(&leader_cells));
+    WAIT.until("it leads nothing", || {
+        !ok(first, &["keyspace", "placement"]).contains(&leader_cells)
+    });
     for n in 0..4 {
         assert_eq!(ok(last, &[&format!("--keyspace=t{n}"), "get", "k"]), format!("k\nof {n}\n"));
     }
@@ -150,11 +152,11 @@ fn a_member_serves_keyspaces_that_it_does_not_host() {
     let flags = ["--keyspace-domain=kv.test", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start("relay", 3, &flags);
     let [here, _, there] = &mut cluster.members[..] else { unreachable!("there are three") };
-    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("invalid replica count 4: each");
+    ctl(here, &["keyspace", "create", "t", "--replicas=4"]).fails("invalid replica count 4: each");
     ok(here, &["keyspace", "create", "all"]);
-    ctl(here, &["keyspace", "place", "all", "--copies=1"]).fails("replicated on every member");
+    ctl(here, &["keyspace", "place", "all", "--replicas=1"]).fails("replicated on every member");
     for (name, on) in [("t", &there.name), ("own", &here.name)] {
-        ok(here, &["keyspace", "create", name, "--copies=1"]);
+        ok(here, &["keyspace", "create", name, "--replicas=1"]);
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
@@ -167,7 +169,7 @@ fn a_member_serves_keyspaces_that_it_does_not_host() {
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
     // Test a clone across members. The keyspace `t` is on the third member, and its clone is placed
     // on the second member, which has the fewest replicas.
-    ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
+    ok(here, &["keyspace", "clone", "t", "copy", "--replicas=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 
     // When a member forwards a request, it puts the name from the client's certificate into the

@@ -1,6 +1,6 @@
 //! Enforces the rules about the source code that neither Cargo nor `clippy.toml` can express: which
-//! modules may use async code or name the operating system, that the server has no unused public
-//! functions, and that nothing uses the paths of earlier releases.
+//! modules may use async code or name the operating system, and that the server has no unused public
+//! functions.
 
 mod cycles;
 
@@ -165,13 +165,11 @@ const NONDETERMINISM: [Ban; 8] = [
 /// The modules that implement I/O and TLS. No ban applies to them.
 const IO_MODULES: [&str; 2] = ["crates/engine/src/io/", "crates/engine/src/tls/"];
 /// The modules that may use async code. All others are synchronous.
-const ASYNC_MODULES: [&str; 12] = [
-    "crates/engine/src/compat.rs",
+const ASYNC_MODULES: [&str; 10] = [
     "crates/engine/src/node/",
     "crates/engine/src/runtime/",
     "crates/engine/src/transport/",
     "src/api/",
-    "src/compat.rs",
     "crates/backup/src/continuous/",
     "crates/etcd-api/",
     "src/member/",
@@ -297,16 +295,8 @@ fn every_public_function_of_the_server_is_used() {
     {
         *uses.entry(word).or_default() += 1;
     }
-    // A function that an earlier release exported must stay public, so count it as used.
-    let released = ["key_value_from_proto", "set_bounds", "state_hash_at", "state_hashes"];
-    for word in released {
-        *uses.entry(word).or_default() += 1;
-    }
     let mut unused = Vec::new();
-    let is_checked = |path: &str| {
-        !LIBRARIES[..3].iter().any(|engine| path.starts_with(engine))
-            && !path.ends_with("/compat.rs")
-    };
+    let is_checked = |path: &str| !LIBRARIES[..3].iter().any(|engine| path.starts_with(engine));
     for source in all.iter().filter(|source| is_checked(&source.path)) {
         for ((_, before), (line, code)) in
             source.non_test_lines().zip(source.non_test_lines().skip(1))
@@ -319,53 +309,6 @@ fn every_public_function_of_the_server_is_used() {
         }
     }
     assert_none(&unused, "Remove these unused functions, or put them behind the `inside` feature:");
-}
-
-/// Returns the module paths that `src/compat.rs` adds to the `quorate` crate, such as `mvcc` and
-/// `api::caller`.
-fn released_paths(compat: &str) -> Vec<String> {
-    let (_, body) = compat.split_once("pub mod paths {").expect("the module `paths`");
-    let mut paths = Vec::new();
-    // `compat.rs` adds paths under the crate's module `NAME` through a module `NAME_items`, whose
-    // contents `NAME` re-exports. While the loop reads such a module, `parent` is `NAME`.
-    let mut parent = None;
-    for line in body.lines().take_while(|line| *line != "}") {
-        let Some((indent, rest)) = line.split_once("pub mod ") else { continue };
-        let name = rest.trim_end_matches([' ', '{']);
-        if indent.len() == 4 {
-            parent = name.strip_suffix("_items");
-            if parent.is_none() {
-                paths.push(name.to_string());
-            }
-        } else if let (8, Some(parent)) = (indent.len(), parent) {
-            paths.push(format!("{parent}::{name}"));
-        }
-    }
-    paths
-}
-
-/// Checks that no code uses the deprecated module paths that are kept for compatibility with
-/// earlier releases. The `deprecated` lint is not enough: it catches deprecated functions, but
-/// misses a current item that is imported through a deprecated module.
-#[test]
-fn nothing_uses_the_paths_of_earlier_releases() {
-    let all = sources(&["src", "cli/src", "sim", "benches"]);
-    let compat = all.iter().find(|it| it.path == "src/compat.rs").expect("src/compat.rs");
-    let paths = released_paths(&compat.code);
-    assert!(paths.len() > 10, "the released paths were not found");
-    let mut found = Vec::new();
-    for source in all.iter().filter(|it| !it.path.ends_with("/compat.rs")) {
-        let root = if source.path.starts_with("src/") { "crate::" } else { "quorate::" };
-        for (at, code) in source.code.lines().enumerate() {
-            let is_released = code.contains(root)
-                && paths.iter().any(|path| has_word(code, &format!("{root}{path}")));
-            let is_reexport = code.trim().starts_with("pub use ") && code.ends_with("::*;");
-            if is_released || (has_word(code, "compat::") && !is_reexport) {
-                found.push(format!("{}:{}: {}", source.path, at + 1, code.trim()));
-            }
-        }
-    }
-    assert_none(&found, "These paths exist only for programs written against earlier releases:");
 }
 
 /// Every service holds a `KeyspaceAccess`. This keeps a helper from taking the `NodeHandle` out of it.

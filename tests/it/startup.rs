@@ -345,7 +345,7 @@ fn force_new_cluster_logs_each_keyspace_that_it_drops() {
     let mut cluster = Cluster::start("dropped", 2, &[]);
     let [survivor, lost] = &mut cluster.members[..] else { unreachable!("there are two") };
     for (name, on) in [("kept", "m1"), ("gone", "m2")] {
-        ok(survivor, &["keyspace", "create", name, "--copies=1"]);
+        ok(survivor, &["keyspace", "create", name, "--replicas=1"]);
         ok(survivor, &["keyspace", "place", name, "--on", on, "--command-timeout=60s"]);
     }
     lost.terminate();

@@ -14,7 +14,7 @@ const ROUNDS: usize = 20;
 async fn keyspaces_that_several_threads_apply_keep_every_write() {
     const KEYSPACES: usize = 16;
     const CLIENTS: usize = 8 * KEYSPACES;
-    let mut cluster = Cluster::prepare("apply-threads", 3, &["--raft-threads=8"]);
+    let mut cluster = Cluster::prepare("apply-threads", 3, &[]);
     for (member, threads) in cluster.members.iter_mut().zip([1, 3, 8]) {
         member.add_flag(&format!("--apply-threads={threads}"));
         member.start();
@@ -68,7 +68,6 @@ fn a_wrong_number_of_threads_is_refused_before_any_file_is_created() {
         ("--apply-threads=65", "is too large: it must be at most 64"),
         ("--leader-priority=101", "is too large: it must be at most 100"),
         ("--apply-threads=-1", "is too small: it must be at least 0"),
-        ("--raft-threads=9", "is too large: it must be at most 8"),
     ] {
         let mut cluster = Cluster::prepare("threads-flag", 1, &[flag]);
         let member = &mut cluster.members[0];

@@ -93,30 +93,6 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
 }
 
 #[test]
-fn old_names_still_work_and_help_shows_only_the_new_ones() {
-    let cluster = Cluster::start("old-names", 1, &[]);
-    let member = &cluster.members[0];
-    run(member, "keyspace create a --copies 1");
-    run(member, "keyspace clone a b --copies=1");
-    assert!(run(member, "keyspace place a --on m1").starts_with("a, 1, m1, "));
-    assert!(run(member, "keyspace place a --copies=1").starts_with("a, 1, m1, "));
-    assert!(run(member, "keyspace where b").starts_with("b, 1, m1, "));
-    for line in ["keyspace create c --owner", "keyspace create d --enable-auth"] {
-        assert!(run(member, line).contains("ETCDCTL_USER=root"), "{line}");
-    }
-    for (command, new, old) in [
-        ("create", "--replicas", "--copies"),
-        ("create", "--enable-auth", "--owner"),
-        ("restore", "--replicas", "--copies"),
-        ("place", "--members", "--on"),
-        ("--help", "placement", "where"),
-    ] {
-        let help = tool("quoratectl", &["keyspace", command, "--help"]).stdout;
-        assert!(help.contains(new) && !help.contains(old), "{help}");
-    }
-}
-
-#[test]
 fn top_diagnose_and_history_print_json() {
     let cluster = Cluster::start("json-reports", 1, &[]);
     let member = &cluster.members[0];

@@ -42,7 +42,7 @@ soon() { for _ in {1..240}; do "$@" >/dev/null 2>&1 && return; sleep 0.5; done; 
 is_compacted() { [[ $(ctl --keyspace="t$1" get any --rev=2 2>&1) = *compacted* ]]; }
 
 for t in {0..7}; do
-  ctl keyspace create "t$t" --quota=200MB --copies=3 >/dev/null
+  ctl keyspace create "t$t" --quota=200MB --replicas=3 >/dev/null
   endpoints=$(printf ",http://127.0.0.%s:${ports[t]}" 1 2 3)
   # Every other one never compacts.
   "$KUBE_APISERVER" --etcd-servers="${endpoints#,}" --etcd-compaction-interval=$((t % 2 * 5))s \
@@ -79,7 +79,7 @@ is_restored() { [ "$(owners 0)" = "1 tenant-0" ]; }
 soon is_restored
 make 0 after-the-backup
 echo "ok one was restored under its running API server"
-for on in m0 m1 m2 m0,m1,m2; do ctl keyspace place t1 --on=$on >/dev/null; done
+for on in m0 m1 m2 m0,m1,m2; do ctl keyspace place t1 --members=$on >/dev/null; done
 echo "ok one has moved four times"
 wait $flood || true
 curl -s "http://127.0.0.1:${ports[8]}/metrics" | grep 'refused_total{keyspace="t7"} [1-9]'

@@ -149,7 +149,7 @@ class Cluster:
         return leader == self.ids[member.name]
 
     def place(self, through: Member, keyspace: str, hosts: list[Member]) -> None:
-        on = "--on=" + ",".join(it.name for it in hosts)
+        on = "--members=" + ",".join(it.name for it in hosts)
         wait_for(f"{keyspace} to move", lambda: (through.ctl("keyspace", "place", keyspace, on),))
         placement = through.call("keyspace/list", {"name": keyspace})["keyspaces"][0]["placement"]
         assert set(placement["homes"]) == {self.ids[it.name] for it in hosts}, placement

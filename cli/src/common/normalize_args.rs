@@ -233,12 +233,10 @@ mod tests {
             ("--user a get --user= k", "get k"),
             ("--hex help get", "--hex help get"),
             (
-                "--copies 3 keyspace create a --owner",
+                "--replicas 3 keyspace create a --enable-auth",
                 "keyspace create --replicas=3 a --enable-auth",
             ),
-            ("keyspace pl a --on m1", "keyspace place a --members=m1"),
-            ("keyspace where", "keyspace placement"),
-            ("keyspace wh", "keyspace placement"),
+            ("keyspace pl a --members m1", "keyspace place a --members=m1"),
             ("get k --nothing 1 --rev", "get k --nothing 1 --rev"),
         ] {
             let args = std::iter::once("ctl").chain(line.split(' ')).map(OsString::from).collect();

@@ -48,7 +48,6 @@ pub fn starting(config: &Config, extras: Extras, initialized: bool) {
         "apply-threads" = extras.threads.apply,
         "leader-priority" = extras.leader_priority,
         "learner-serves-clients" = extras.learner_serves_clients,
-        "raft-threads" = 1,
         "starting an etcd server"
     );
 }

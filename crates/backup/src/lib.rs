@@ -2,7 +2,6 @@
 //! keyspaces and through the client API, and know no running member.
 
 pub mod bbolt;
-mod compat;
 pub mod continuous;
 pub mod restore;
 pub mod snapshot;

@@ -66,7 +66,6 @@ pub mod boot;
 pub mod cluster;
 #[doc(hidden)]
 pub mod codec;
-mod compat;
 #[doc(hidden)]
 pub mod core;
 mod effects;

@@ -12,7 +12,6 @@ mod apply_hooks;
 pub mod auth;
 pub mod codec;
 pub mod compactor;
-mod compat;
 pub mod deletions;
 mod effect;
 mod extension;

@@ -193,7 +193,6 @@ mod replica;
 mod validate;
 
 mod common;
-mod compat;
 
 mod follower;
 

@@ -37,7 +37,6 @@
 #![deny(missing_docs)]
 
 pub mod btree;
-mod compat;
 pub mod io;
 pub mod types;
 pub mod wal;

@@ -10,7 +10,6 @@
 #![doc(hidden)]
 
 mod certificate;
-mod compat;
 mod errors;
 mod files;
 mod handshake;

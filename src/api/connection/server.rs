@@ -669,11 +669,6 @@ async fn hand_over(inbound: Inbound, workers: &[Worker]) -> bool {
     worker.sender.send(inbound).await.is_ok()
 }
 
-/// Yields, so that the thread can poll its sockets and serve other connections first.
-pub async fn yield_to_other_connections() {
-    tokio::task::yield_now().await;
-}
-
 /// Decrements a thread's connection count when dropped, however the connection ended.
 struct ConnectionGuard(Arc<AtomicUsize>);
 

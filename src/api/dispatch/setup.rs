@@ -7,7 +7,6 @@ use crate::api::relay_channels::Relay;
 use crate::api::routing::naming::Naming;
 use crate::api::rpc_table::Counters;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// The configuration and state that all keyspaces share on one client thread.
 #[derive(Clone)]
@@ -22,9 +21,6 @@ pub struct Setup {
     pub clients_need_certificates: bool,
     pub traces: Option<Tracer>,
     pub relay: Arc<Relay>,
-    /// Allows one `/metrics` request at a time. Rendering the page is slow, so a client that sends
-    /// many such requests could otherwise starve the thread's other connections.
-    pub metrics_turn: Arc<Semaphore>,
 }
 
 impl Setup {
@@ -34,7 +30,6 @@ impl Setup {
         counters: Arc<Counters>,
         shards: Arc<[Arc<Counters>]>,
     ) -> Setup {
-        let metrics_turn = Arc::new(Semaphore::new(1));
         let (http, naming) = (Arc::default(), Arc::default());
         Setup {
             options,
@@ -45,7 +40,6 @@ impl Setup {
             clients_need_certificates: false,
             traces: None,
             relay: Arc::default(),
-            metrics_turn,
         }
     }
 }

@@ -35,8 +35,6 @@ pub mod internals {
 
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::rpc_table::{Kind, RPCS};
-#[doc(hidden)]
-pub use crate::compat::gateway_items::*;
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::Frame;

@@ -122,16 +122,14 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         super::cluster_metrics::write(page, node);
         crate::migration::report::metrics(page, node);
         let (in_memory, evictions) = node.eviction_counts();
-        page.renamed(
-            "quorate_keyspaces_unfolded",
+        page.one(
             "quorate_keyspaces_in_memory",
             Type::Gauge,
             "Number of keyspaces that this member has loaded into memory, including the default \
              keyspace.",
             in_memory as u64,
         );
-        page.renamed(
-            "quorate_keyspace_folds_total",
+        page.one(
             "quorate_keyspace_evictions_total",
             Type::Counter,
             "Number of times that this member evicted an idle keyspace from memory.",
@@ -222,8 +220,7 @@ fn placements(page: &mut Page, node: &NodeHandle) {
         "Number of keyspaces whose replicas are being moved between members.",
         moving.count(),
     );
-    page.renamed(
-        "quorate_keyspaces_short_of_copies",
+    page.one(
         "quorate_keyspaces_missing_replicas",
         Type::Gauge,
         "Number of keyspaces that have fewer reachable replicas than their --replicas setting.",

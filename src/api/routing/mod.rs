@@ -6,6 +6,3 @@ pub mod keyspace_selection;
 pub mod known_hosts;
 pub mod naming;
 pub(super) mod refusal;
-
-#[doc(hidden)]
-pub use crate::compat::routing_items::*;

@@ -34,8 +34,8 @@ const TOKEN_LETTERS: usize = 16;
 const LOGGED_NAME_BYTES: usize = 128;
 
 /// The default of `N` is the form that earlier releases had.
-pub struct AuthService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct AuthService {
+    pub node: KeyspaceAccess,
     pub options: Arc<AuthOptions>,
 }
 
@@ -72,7 +72,7 @@ impl Hasher<'_> {
     }
 }
 
-impl AuthService<KeyspaceAccess> {
+impl AuthService {
     async fn change(
         &self,
         login: Option<Login>,
@@ -221,7 +221,7 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
 macro_rules! changes {
     ($($method:ident($request:ident) -> $response:ident: |$hasher:ident, $r:ident| $command:expr $(, effect $effect:expr)?;)*) => {
         #[async_trait]
-        impl Auth for AuthService<KeyspaceAccess> {
+        impl Auth for AuthService {
             async fn auth_status(
                 &self,
                 _: Request<pb::AuthStatusRequest>,

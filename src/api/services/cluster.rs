@@ -9,7 +9,6 @@ use super::common::header;
 use super::keyspaces::health::Observer;
 use crate::api::errors;
 use crate::api::routing::naming::Naming;
-use crate::member::NodeHandle;
 use quorate_engine::cluster::membership::MembershipChange;
 use quorate_engine::types::ClusterCommand;
 use quorate_engine::types::url::Url;
@@ -23,12 +22,12 @@ use std::sync::Arc;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
-pub struct ClusterService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct ClusterService {
+    pub node: KeyspaceAccess,
     pub naming: Arc<Naming>,
 }
 
-impl ClusterService<KeyspaceAccess> {
+impl ClusterService {
     /// Returns the member list for this keyspace's clients. In a named keyspace, peer URLs are
     /// hidden, and client URLs are rewritten so that a client that switches members stays in the
     /// keyspace.
@@ -88,7 +87,7 @@ impl ClusterService<KeyspaceAccess> {
 }
 
 #[async_trait]
-impl Cluster for ClusterService<KeyspaceAccess> {
+impl Cluster for ClusterService {
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
@@ -157,7 +156,7 @@ impl Cluster for ClusterService<KeyspaceAccess> {
 }
 
 #[async_trait]
-impl Members for ClusterService<KeyspaceAccess> {
+impl Members for ClusterService {
     async fn promote_when_ready(
         &self,
         request: Request<PromoteWhenReadyRequest>,

@@ -20,6 +20,3 @@ pub fn header(node: &NodeHandle, revision: i64) -> ResponseHeader {
 pub fn unexpected(reply: &Reply) -> ! {
     unreachable!("a command was answered with another command's reply: {reply:?}")
 }
-
-#[doc(hidden)]
-pub use crate::compat::views::*;

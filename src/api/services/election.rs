@@ -8,7 +8,6 @@ use super::contender::{self, Claim};
 use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, prefix_range};
 use crate::api::admission::authentication::caller_of;
 use crate::api::responses::step_stream::unfold;
-use crate::member::NodeHandle;
 use bytes::Bytes;
 use movable::MovableObserver;
 use quorate_etcd_api::convert::key_value_to_proto;
@@ -20,11 +19,11 @@ use std::collections::VecDeque;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-pub struct ElectionService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct ElectionService {
+    pub node: KeyspaceAccess,
 }
 
-impl ElectionService<KeyspaceAccess> {
+impl ElectionService {
     fn recipe<T>(&self, request: &Request<T>) -> Recipe {
         Recipe { node: self.node.clone(), caller: caller_of(request) }
     }
@@ -35,7 +34,7 @@ fn leader_missing() -> Status {
 }
 
 #[async_trait]
-impl Election for ElectionService<KeyspaceAccess> {
+impl Election for ElectionService {
     async fn campaign(
         &self,
         request: Request<pb::CampaignRequest>,

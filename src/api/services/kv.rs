@@ -11,7 +11,6 @@ use crate::api::health_checks::check_probe;
 use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
-use crate::member::NodeHandle;
 use quorate_engine::io::Mono;
 use quorate_etcd_api::convert;
 use quorate_etcd_api::proto::etcdserverpb as pb;
@@ -26,11 +25,11 @@ use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
 /// The default of `N` is the form that earlier releases had.
-pub struct KvService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct KvService {
+    pub node: KeyspaceAccess,
 }
 
-impl KvService<KeyspaceAccess> {
+impl KvService {
     /// Proposes a command and waits until it is applied. Returns the response header, the command's
     /// reply, and any range reads that were postponed during apply. The caller must run those reads
     /// to complete the reply.
@@ -71,7 +70,7 @@ impl Drop for Timed<'_> {
 }
 
 #[async_trait]
-impl Kv for KvService<KeyspaceAccess> {
+impl Kv for KvService {
     async fn range(
         &self,
         request: Request<pb::RangeRequest>,

@@ -8,7 +8,6 @@ use crate::api::admission::authentication::{caller_of, confirm};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::rpc_table::Counters;
-use crate::member::NodeHandle;
 use crate::member::logins::Login;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_etcd_api::proto::etcdserverpb::lease_server::Lease;
@@ -21,14 +20,14 @@ use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
 
 /// The default of `N` is the form that earlier releases had.
-pub struct LeaseService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct LeaseService {
+    pub node: KeyspaceAccess,
     pub options: Arc<AuthOptions>,
     pub counters: Arc<Counters>,
 }
 
 #[async_trait]
-impl Lease for LeaseService<KeyspaceAccess> {
+impl Lease for LeaseService {
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,

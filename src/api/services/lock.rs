@@ -5,18 +5,17 @@ use super::common::header;
 use super::contender::{self, Claim};
 use super::lock_recipe::Recipe;
 use crate::api::admission::authentication::caller_of;
-use crate::member::NodeHandle;
 use quorate_etcd_api::proto::v3lockpb as pb;
 use quorate_etcd_api::proto::v3lockpb::lock_server::Lock;
 use tonic::codegen::async_trait;
 use tonic::{Request, Response, Status};
 
-pub struct LockService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct LockService {
+    pub node: KeyspaceAccess,
 }
 
 #[async_trait]
-impl Lock for LockService<KeyspaceAccess> {
+impl Lock for LockService {
     async fn lock(
         &self,
         request: Request<pb::LockRequest>,

@@ -8,7 +8,6 @@ use super::common::{header, unexpected};
 use super::snapshot;
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::stream_rights::{Right, StreamRight};
-use crate::member::NodeHandle;
 use crate::member::logins::Login;
 use crate::member::long_reads::slice_steps;
 use crate::migration::alarms as source_alarms;
@@ -24,11 +23,11 @@ use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
 /// The default of `N` is the form that earlier releases had.
-pub struct MaintenanceService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct MaintenanceService {
+    pub node: KeyspaceAccess,
 }
 
-impl MaintenanceService<KeyspaceAccess> {
+impl MaintenanceService {
     /// Returns this member's current revision, and the hash of the history up to `revision`.
     async fn hash_at(&self, revision: i64) -> Result<(i64, HashKv), Status> {
         let view = self.node.hosted_view(MayLag)?;
@@ -51,7 +50,7 @@ fn signed(bytes: u64) -> i64 {
 }
 
 #[async_trait]
-impl Maintenance for MaintenanceService<KeyspaceAccess> {
+impl Maintenance for MaintenanceService {
     async fn alarm(
         &self,
         request: Request<pb::AlarmRequest>,

@@ -34,7 +34,7 @@ async fn a_long_election_timeout_lengthens_the_waits_for_permits_and_for_readers
         join_all((0..4).map(|_| node.admit_scans(true, &scan))).await,
         join_all((0..LONG_READS_MAX / 4).map(|_| node.acquire_read_permit())).await,
     );
-    let response = node.hold_response("unread", ResponseTimeouts::ANSWER);
+    let response = node.hold_suspendable_response("unread", ResponseTimeouts::ANSWER, |_| None);
 
     // With the default timeouts, every wait would have ended by then.
     let release_at = node.now() + Duration::from_secs(11);

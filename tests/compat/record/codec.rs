@@ -4,23 +4,26 @@
 //! current library, by the tests that compare with those records.
 
 use bytes::{Bytes, BytesMut};
-use quorate::codec::command::{decode_proposal, encode_proposal};
-use quorate::codec::frame::{put_frame, split_frame};
-use quorate::codec::raft::{
+use quorate::kv::codec::command::{decode_proposal, encode_proposal};
+use quorate::kv::lease_messages::LeaseMessage;
+use quorate::kv::types::command::Proposal;
+use quorate_engine::apply::snapshots::checksum;
+use quorate_engine::cluster::change::{RootChange, decode_context, encode_context};
+use quorate_engine::cluster::membership::{
+    MembershipChange, decode_change, encode_change, member_id,
+};
+use quorate_engine::codec::frame::{put_frame, split_frame};
+use quorate_engine::codec::raft::{
     decode_conf_change, decode_message, encode_conf_change, encode_message,
 };
-use quorate::codec::{DecodeError, Reader};
-use quorate::multiraft::change::{RootChange, decode_context, encode_context};
-use quorate::multiraft::snapshots::checksum;
-use quorate::multiraft::wire::{NodeMessage, SnapshotItem};
-use quorate::node::membership::{MembershipChange, decode_change, encode_change, member_id};
-use quorate::transport::frame::{
+use quorate_engine::codec::{DecodeError, Reader};
+use quorate_engine::multiraft::wire::{NodeMessage, SnapshotItem};
+use quorate_engine::transport::frame::{
     Greeting, PeerFrame, decode_greeting, decode_peer_frame, encode_greeting, encode_peer_frame,
 };
-use quorate::transport::handshake::Side;
-use quorate::transport::{LocalIdentity, PeerBook, StreamKind};
-use quorate::types::command::Proposal;
-use quorate::types::{ClusterId, ConfChange, Incarnation, Message, NodeId, RequestId};
+use quorate_engine::transport::handshake::Side;
+use quorate_engine::transport::{LocalIdentity, PeerBook, StreamKind};
+use quorate_engine::types::{ClusterId, ConfChange, Incarnation, Message, NodeId, RequestId};
 
 /// A value of one of the types that have a decoder of their own.
 #[derive(Debug)]
@@ -29,7 +32,7 @@ pub enum Value {
     ConfChange(ConfChange),
     /// The context of a configuration change.
     Context(RequestId, RootChange),
-    /// What a follower forwards in `NodeMessage::MembershipAsk`.
+    /// What a follower forwards in `NodeMessage::MembershipRequest`.
     Membership(MembershipChange),
     Raft(Message),
     Node(NodeMessage),
@@ -53,7 +56,13 @@ pub fn decode(decoder: &str, bytes: &Bytes) -> Result<Value, usize> {
             reader.finish().map_err(offset)?;
             Value::Raft(message)
         }
-        "Node" => Value::Node(NodeMessage::decode(bytes).map_err(offset)?),
+        "Node" => {
+            let message = NodeMessage::decode(bytes).map_err(offset)?;
+            if let NodeMessage::Extension(payload) = &message {
+                LeaseMessage::decode(payload).map_err(offset)?;
+            }
+            Value::Node(message)
+        }
         "Peer" => Value::Peer(decode_peer_frame(bytes).map_err(offset)?),
         "Greeting" => Value::Greeting(decode_greeting(bytes).map_err(offset)?),
         "Frame" => {
@@ -107,7 +116,7 @@ pub fn computed() -> Vec<(&'static str, String)> {
     let mut book = PeerBook::default();
     book.add(NodeId(4), Some(Incarnation(5)));
     let hello = || local.hello(NodeId(4), StreamKind::Messages, 6);
-    let proofs = |side| format!("{:?}", local.proven(&book, side, 7, hello()).proofs);
+    let proofs = |side| format!("{:?}", local.with_proofs(&book, side, 7, hello()).proofs);
     let item = |kind, live| SnapshotItem { kind, key: "key".into(), value: "value".into(), live };
     vec![
         ("directory-mark", hello().directory.0.to_string()),

@@ -19,7 +19,13 @@ if [ "$commit" = 8451ed1 ]; then
   problems='false' descriptors='include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))'
 else
   program=cli/src/bin/record.rs
-  imports="use quorate_cli as cli; #[path = \"$record/codec.rs\"] mod codec; #[path = \"$record/tags.rs\"] mod tags;"
+  # Up to 0.5.0, the releases share other names of their types.
+  codec=$record/codec.rs
+  if git -C "$record" merge-base --is-ancestor "$commit" 1b4d005d; then
+    codec=$PWD/recording_codec.rs
+    git -C "$record" show 1b4d005d:tests/compat/record/codec.rs >"$codec"
+  fi
+  imports="use quorate_cli as cli; #[path = \"$codec\"] mod codec; #[path = \"$record/tags.rs\"] mod tags;"
   problems='!typed.problems.is_empty()' descriptors=quorate::api::proto::DESCRIPTORS
   wire='if std::env::args().any(|it| it == "tags") { return tags::print(); }'
   if [ "$commit" = 9d62c21 ]; then

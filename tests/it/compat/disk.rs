@@ -117,7 +117,7 @@ fn add_member(fixture: &Fixture, first: &Member) -> Member {
     second.start();
     gateway.until_ok("cluster/member/promote", &json!({"ID": added["member"]["ID"]}));
     ctl(first, &["keyspace", "zone", "m2", "zone-b"]);
-    ctl(first, &["keyspace", "place", "placed2", "--on=m2"]);
+    ctl(first, &["keyspace", "place", "placed2", "--members=m2"]);
     second
 }
 

@@ -155,7 +155,7 @@ fn metrics_are_still_exported() {
         super::fixture::tool(&[&["ctl", &endpoints, "--command-timeout=60s"], args].concat())
     };
     ctl(&["put", "k", ""]);
-    ctl(&["keyspace", "create", "team", "--copies=2"]);
+    ctl(&["keyspace", "create", "team", "--replicas=2"]);
     ctl(&["--keyspace=team", "put", "k", ""]);
     http_get(&cluster.members[0].client(), "/readyz").expect("a page");
     // Poll, because some series appear only after the members have measured their first round trip.

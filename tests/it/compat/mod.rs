@@ -1,7 +1,6 @@
 //! Tests that this build stays compatible with the files, messages and interfaces of earlier
 //! releases. The recordings are in tests/compat/, whose README says how each was made.
 
-#[allow(deprecated, reason = "it also compiles against earlier releases")]
 #[path = "../../compat/record/codec.rs"]
 mod codec;
 mod data;

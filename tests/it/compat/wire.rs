@@ -4,9 +4,12 @@ use super::codec::{Value, complete, computed, decode, encode, hex};
 use super::{assert_none, lines_by_version, source};
 use bytes::Bytes;
 use quorate::kv::lease_messages::LeaseMessage;
-use quorate::kv::types::NodeId;
+use quorate::kv::types::keyspace::Limit;
+use quorate::kv::types::{ApiError, NodeId};
+use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::transport::frame::Greeting;
 use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
+use quorate_engine::types::group::LimitId;
 use quorate_engine::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,6 +61,29 @@ const RENAMED: [(&str, &str); 12] = [
     ("DirectoryMark(", "Mark("),
     ("LoadChunk {", "Piece {"),
 ];
+/// The same, as values print them.
+const RESPELLED: [(&str, &str); 10] = [
+    ("Root(CreateGroup ", "Root(CreateKeyspace "),
+    ("Root(GroupLoaded ", "Root(KeyspaceLoaded "),
+    ("Root(SetLimits ", "Root(LimitKeyspace "),
+    ("Root(ChangeGroup ", "Root(ChangeKeyspace "),
+    ("Root(DestroyGroup ", "Root(DestroyKeyspace "),
+    ("Node(Request ", "Node(LeaseAsk "),
+    ("Node(Reply ", "Node(LeaseTold "),
+    ("Node(Renew ", "Node(LeaseRenew "),
+    ("Node(MembershipRequest ", "Node(MembershipAsk "),
+    ("NodeHeartbeat(NodeHeartbeat { quiesced", "Pulse(Pulse { resting"),
+];
+/// The samples show these by name, but the engine carries only their numbers.
+const LIMITS: [Limit; 7] = [
+    Limit::Keys,
+    Limit::Leases,
+    Limit::Watchers,
+    Limit::RequestsPerSecond,
+    Limit::BytesPerSecond,
+    Limit::HistoryMs,
+    Limit::HistoryRevisions,
+];
 /// An enum that may gain variants without breaking older members. It is sent as a number, and a
 /// member decodes an unknown number as `Error::Unhealthy`.
 const OPEN_ENDED: &str = "Error";
@@ -76,6 +102,7 @@ const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
         Value::Proposal(proposal) => proposal.command.min_version(),
+        Value::Node(NodeMessage::Extension(payload)) => lease_message(payload).min_version(),
         Value::Node(message) => message.min_version(),
         Value::Peer(frame) => frame.min_version(),
         Value::Greeting(greeting) => greeting.min_version(),
@@ -89,15 +116,37 @@ fn with_recorded_names(text: &str) -> String {
     RENAMED.iter().fold(text.to_string(), |text, &(current, old)| text.replace(current, old))
 }
 
-/// Returns `value` as the samples show it. The recording codec leaves newer lease messages encoded.
-fn describe(value: &Value) -> String {
-    let debug = format!("{value:?}");
-    if !debug.starts_with("Node(Later(Extension(") {
-        return with_recorded_names(&debug);
-    }
+fn lease_message(payload: &Bytes) -> LeaseMessage {
+    LeaseMessage::decode(payload).expect("the codec has checked it")
+}
 
-    let message = LeaseMessage::decode(&Bytes::copy_from_slice(&encode(value)));
-    format!("Node({:?})", message.expect("the codec has checked it"))
+/// Returns `value` as the samples show it.
+fn describe(value: &Value) -> String {
+    let mut text = match value {
+        Value::Node(NodeMessage::Extension(payload)) => {
+            format!("Node({:?})", lease_message(payload))
+        }
+        Value::Node(NodeMessage::MembershipRefused { id, error }) => {
+            let error = ApiError::from(error.clone());
+            format!("Node(MembershipRefused {{ id: {id:?}, error: {error:?} }})")
+        }
+        value => format!("{value:?}"),
+    };
+
+    for limit in LIMITS {
+        text = text.replace(&format!("{:?}", LimitId::from(limit)), &format!("{limit:?}"));
+    }
+    RESPELLED
+        .iter()
+        .fold(with_recorded_names(&text), |text, (current, old)| text.replace(current, old))
+}
+
+/// Some samples show their message inside a variant that only the recording program had.
+fn without_wrapper(recorded: &str) -> String {
+    match recorded.strip_prefix("Node(Later(").and_then(|it| it.strip_suffix(')')) {
+        Some(message) => format!("Node({message}"),
+        None => recorded.to_string(),
+    }
 }
 
 fn unhex(text: &str) -> Bytes {
@@ -133,7 +182,7 @@ fn recorded_bytes_keep_their_meaning_and_their_version() {
             problems.push(format!("{label}: {bytes} no longer decodes"));
             continue;
         };
-        if describe(&value) != debug {
+        if describe(&value) != without_wrapper(&debug) {
             problems.push(format!("{label}: {bytes} was\n  {debug}\nand is now\n  {value:?}"));
         }
         if hex(&encode(&value)) != bytes {

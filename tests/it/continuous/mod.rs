@@ -98,8 +98,8 @@ fn all_keyspaces_are_restored_as_of_one_time() {
 #[test]
 fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
     let commands = r#"
-        ctl keyspace create far --copies 1; ctl keyspace place far --on m3
-        eventually has m3 sh -c 'quorate ctl keyspace where -w json | grep -v moving_to >/dev/null && quorate ctl keyspace where'
+        ctl keyspace create far --replicas 1; ctl keyspace place far --members m3
+        eventually has m3 sh -c 'quorate ctl keyspace placement -w json | grep -v moving_to >/dev/null && quorate ctl keyspace placement'
         ctl keyspace create near; ctl --keyspace far put k 1
         follow; ctl --keyspace far put k 2; covered; before=$mark
         stop 3; eventually ctl --keyspace near put k 3

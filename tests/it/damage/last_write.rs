@@ -42,8 +42,8 @@ fn a_keyspace_with_one_replica_keeps_its_last_write() {
     let mut cluster = Cluster::start("last-write-placed", 2, &FLAGS);
     let host = &mut cluster.members[0];
     host.wait_for_log(&["raised the cluster version"]);
-    ok(host, &["keyspace", "create", "alone", "--copies=1"]);
-    ok(host, &["keyspace", "place", "alone", "--on=m1", "--command-timeout=60s"]);
+    ok(host, &["keyspace", "create", "alone", "--replicas=1"]);
+    ok(host, &["keyspace", "place", "alone", "--members=m1", "--command-timeout=60s"]);
 
     survives_zeroed_sector(host, "alone");
 }

@@ -33,7 +33,7 @@ fn metric(member: &Member, series: &str) -> Option<u64> {
 
 /// Creates a keyspace with one key on the members named in `hosts`.
 pub fn create_on(member: &Member, name: &str, hosts: &str) {
-    ok(member, &["keyspace", "create", name, "--copies=1", "--quota=5MB"]);
+    ok(member, &["keyspace", "create", name, "--replicas=1", "--quota=5MB"]);
     ok(member, &["keyspace", "place", name, "--on", hosts]);
     ctl_until(member, &["--keyspace", name, "put", "k", "v"], |ran| ran.code == 0);
 }
@@ -121,7 +121,7 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
         list.code == 0 && list.stderr.contains("the default keyspace has no quorum"),
         "{list:?}"
     );
-    assert!(ok(first, &["keyspace", "where", "single"]).starts_with("single, 1, m3, "));
+    assert!(ok(first, &["keyspace", "placement", "single"]).starts_with("single, 1, m3, "));
     diagnoses(first, &[], &findings);
 
     // After a crash the member serves no RPC until it has a quorum again.
@@ -153,11 +153,15 @@ fn an_evicted_keyspace_is_reported_without_loading_it() {
     create_on(first, "idle", "m2");
     create_on(first, "pair", "m2,m3");
     // Wait until the idle keyspaces are evicted, so that only the default keyspace is in memory.
-    let is_evicted = || metric(second, "quorate_keyspaces_unfolded") == Some(1);
+    let is_evicted = || metric(second, "quorate_keyspaces_in_memory") == Some(1);
     Wait::within(2 * WAIT_TIMEOUT).until("the keyspaces are evicted", is_evicted);
     let activity = |member: &Member| {
-        ["quorate_keyspaces_unfolded", "quorate_keyspace_folds_total", "quorate_keyspaces_awake"]
-            .map(|name| metric(member, name).expect("a metric"))
+        [
+            "quorate_keyspaces_in_memory",
+            "quorate_keyspace_evictions_total",
+            "quorate_keyspaces_awake",
+        ]
+        .map(|name| metric(member, name).expect("a metric"))
     };
     let before = activity(second);
     for member in [&*first, &*second] {

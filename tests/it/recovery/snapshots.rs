@@ -20,7 +20,7 @@ fn utl(args: &[&str]) -> CommandOutput {
 
 /// Creates the keyspace `name` on the members listed in `on`, and sets its key `who` to `name`.
 fn place(at: &Member, name: &str, on: &str) {
-    ok(at, &["keyspace", "create", name, "--copies=1", "--quota=50MB"]);
+    ok(at, &["keyspace", "create", name, "--replicas=1", "--quota=50MB"]);
     ok(at, &["keyspace", "place", name, "--on", on]);
     ok(at, &["--keyspace", name, "put", "who", name]);
 }
@@ -54,7 +54,7 @@ fn start(cluster: &mut Cluster) {
 
 /// Returns the keyspace's replication factor and the number of members that have a replica.
 fn replicas(at: &Member, flags: &[&str], name: &str) -> (String, usize) {
-    let all = ctl(at, &[flags, &["keyspace", "where"]].concat()).stdout;
+    let all = ctl(at, &[flags, &["keyspace", "placement"]].concat()).stdout;
     let line = all.lines().find(|line| line.starts_with(&format!("{name}, "))).unwrap_or(", , ");
     let cells: Vec<&str> = line.split(", ").collect();
     (cells[1].to_string(), cells[2].split_whitespace().count())
@@ -207,7 +207,7 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
         assert_eq!(replicas(member, &[], name).0, "1");
         wait_for_value(member, &["--keyspace", name], "who", "a");
     }
-    let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
+    let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--replicas=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
     assert_eq!(replicas(member, &[], "e").0, "all");
     // The file `all` is a snapshot of the whole cluster. `keyspace restore` refuses it without

@@ -138,7 +138,6 @@ fn imports_form_no_cycle() {
         let end = roots.iter().find_map(|root| Some(source.path.find(root)? + root.len() - 1));
         if let Some(end) = end
             && !source.is_test()
-            && !source.path.ends_with("/compat.rs")
         {
             let module = [".rs", "/mod", "/lib", "/main"]
                 .iter()

@@ -35,12 +35,12 @@ pub enum Keyspace {
         quota: u64,
         /// Replica count: how many members store the keyspace; 0 means every member. If you create
         /// the keyspace with 0, you cannot change its replica count later
-        #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
+        #[arg(long = "replicas", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace. Creates a root user with a generated
         /// password, and prints the credentials as environment variables. This is the default if
         /// the default keyspace has authentication
-        #[arg(long = "enable-auth", alias = "owner")]
+        #[arg(long = "enable-auth")]
         owner: bool,
         /// Leave authentication disabled in the new keyspace, although the default keyspace has it. Any
         /// client can then use the keyspace

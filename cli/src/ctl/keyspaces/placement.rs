@@ -21,7 +21,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 pub enum PlacementCommand {
     /// For each keyspace, show the members that host it, its leader, and any replica that is being
     /// moved
-    #[command(alias = "where")]
     Placement {
         /// Show only this keyspace
         name: Option<String>,
@@ -32,12 +31,12 @@ pub enum PlacementCommand {
         /// Name of a keyspace that was created with --replicas
         name: String,
         /// New replica count; the cluster chooses which members store the replicas
-        #[arg(long = "replicas", alias = "copies", value_name = "N")]
+        #[arg(long = "replicas", value_name = "N")]
         #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
         /// Keep the keyspace's replicas on exactly these members, one replica on each. Give member
         /// names or IDs, comma-separated
-        #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
+        #[arg(long = "members", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
     },
     /// List the members with their zone, their state and how many replicas each one hosts

@@ -57,7 +57,7 @@ pub struct NewKeyspace {
     quota: Option<u64>,
     /// Number of members that store the keyspace; 0 means every member. The default is the replica
     /// count of the source keyspace
-    #[arg(long = "replicas", alias = "copies", value_name = "N")]
+    #[arg(long = "replicas", value_name = "N")]
     copies: Option<u64>,
     /// If the source has authentication disabled, leave it so. Otherwise the new keyspace gets
     /// authentication if the default keyspace has it, and root's credentials are printed

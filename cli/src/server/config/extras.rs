@@ -40,8 +40,6 @@ impl Extras {
             number as usize
         };
         let apply = read("apply-threads", APPLY_THREADS_MAX);
-        // This flag has no effect, but keeps its range.
-        read("raft-threads", 8);
         Extras {
             threads: Threads { apply },
             leader_priority: read("leader-priority", LEADER_PRIORITY_MAX.into()) as u8,

@@ -189,8 +189,6 @@ const MEMBER: &[Flag] = &[
         "Number of threads that serve client requests; 0 means one per CPU core. If the value is \
          0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \
          MiB of that limit"),
-    flag("raft-threads", "N", "0",
-        "Has no effect, because one thread runs Raft for all keyspaces"),
 ];
 
 #[rustfmt::skip]

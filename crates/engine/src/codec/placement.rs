@@ -2,7 +2,7 @@
 //! are in declaration order, numbers are varints, and a set of members is a count followed by the
 //! IDs.
 
-use super::encoding::{Encoding, Flag, NarrowVarint, Nested, Optional, Text, Variant, Varint};
+use super::encoding::{Encoding, Flag, NarrowVarint, Optional, Text, Variant, Varint};
 use super::group::{decode_load, encode_load};
 use super::reader::{DecodeError, Reader};
 use super::table::wire_table;
@@ -124,16 +124,6 @@ wire_table! {
         }, since ClusterVersion::V6;
         9 => Replace { old: Varint, new: Varint }, since ClusterVersion::V6;
     }
-}
-
-/// Appends a placement command, starting with its tag.
-pub fn encode_place(command: &PlaceCommand, out: &mut BytesMut) {
-    Nested::put(command, out);
-}
-
-/// Decodes what `encode_place` wrote.
-pub fn decode_place(r: &mut Reader<'_>) -> Result<PlaceCommand, DecodeError> {
-    Nested::read(r, "placement command")
 }
 
 /// The encoding of `encode_members`.

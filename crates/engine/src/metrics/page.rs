@@ -84,13 +84,6 @@ impl Page {
         self.value(name, &[], value);
     }
 
-    /// Like `one`, and also writes the value under `old_name`, a deprecated name that an earlier
-    /// release exported.
-    pub fn renamed(&mut self, old_name: &str, name: &str, kind: Type, help: &str, value: u64) {
-        self.one(name, kind, help, value);
-        self.one(old_name, kind, &format!("Deprecated: use {name}."), value);
-    }
-
     /// Writes the samples of one histogram: the cumulative buckets, the sum in seconds, and the
     /// count.
     pub fn buckets(

@@ -97,8 +97,6 @@ pub struct Config {
     /// that, the stores that have been idle for longest are closed. Default: 0, which means a tenth of the
     /// process's limit on file descriptors.
     pub open_stores_max: usize,
-    /// Has no effect, because one thread runs Raft for all groups.
-    pub raft_threads: usize,
     /// Values for the state machines, such as handles and settings, which they get in
     /// [`OpenContext::values`](crate::OpenContext::values). Default: none.
     pub context: Context,
@@ -174,7 +172,6 @@ impl Config {
             learners_max: 8,
             leader_priority: limits::LEADER_PRIORITY_DEFAULT,
             apply_threads: 0,
-            raft_threads: 0,
             context: Context::default(),
         }
     }

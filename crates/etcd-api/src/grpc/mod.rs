@@ -44,26 +44,6 @@ macro_rules! service {
                     -> Outcome<BoxStream<$BothSent>>;)*
             }
 
-            /// Lets a service's type from an earlier release pass its calls to the current one.
-            #[doc(hidden)]
-            pub trait Delegate: Send + Sync {
-                fn current(&self) -> Box<dyn $Service>;
-            }
-
-            #[async_trait]
-            impl<T: Delegate> $Service for T {
-                $(async fn $one(&self, request: Request<$One>) -> Outcome<$OneOut> {
-                    self.current().$one(request).await
-                })*
-                $(async fn $many(&self, request: Request<$Many>) -> Outcome<BoxStream<$ManyOut>> {
-                    self.current().$many(request).await
-                })*
-                $(async fn $both(&self, request: Request<Streaming<$Both>>)
-                    -> Outcome<BoxStream<$BothSent>> {
-                    self.current().$both(request).await
-                })*
-            }
-
             pub async fn serve(
                 service: &dyn $Service,
                 method: &str,

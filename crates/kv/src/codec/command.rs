@@ -125,6 +125,7 @@ impl AnyCommand {
 }
 
 /// Encodes a proposal as the data of a log entry.
+#[cfg(any(test, feature = "inside"))]
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
     match &proposal.command {
         AnyCommand::Keyspace(command) => {
@@ -172,11 +173,6 @@ pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
     };
     r.finish()?;
     Ok(Proposal { id, caller, command })
-}
-
-/// Decodes only a proposal's request ID, to find its waiter without decoding the command.
-pub fn decode_request_id(bytes: &Bytes) -> Result<RequestId, DecodeError> {
-    Ok(decode_head(&mut Reader::new(bytes))?.1)
 }
 
 fn decode_head(r: &mut Reader<'_>) -> Result<(u8, RequestId), DecodeError> {

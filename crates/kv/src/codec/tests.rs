@@ -1,5 +1,5 @@
 use super::arbitrary as any_of;
-use super::command::{decode_proposal, decode_request_id, encode_proposal};
+use super::command::{decode_proposal, encode_proposal};
 use crate::types::command::{Command, LeaseLeader, Proposal, RequestOp, TxnRequest};
 use crate::types::{LeaseId, LogIndex, RequestId, Term, limits};
 use bytes::Bytes;
@@ -13,7 +13,6 @@ proptest! {
     fn proposals_round_trip(proposal in any_of::proposal()) {
         let bytes = encode_proposal(&proposal);
         prop_assert_eq!(&decode_proposal(&bytes).unwrap(), &proposal);
-        prop_assert_eq!(decode_request_id(&bytes).unwrap(), proposal.id);
         for len in 0..bytes.len() {
             prop_assert!(decode_proposal(&bytes.slice(..len)).is_err());
         }

@@ -323,10 +323,12 @@ impl Keyspace {
     }
     /// Returns the state hash right after the entry at `index`, if that entry was a command of this
     /// keyspace and its hash is still kept.
+    #[cfg(test)]
     pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         self.state.hashes.at(index)
     }
     /// Returns every (log index, state hash) pair that the keyspace still keeps, in index order.
+    #[cfg(test)]
     pub fn state_hashes(&self) -> Vec<(LogIndex, u64)> {
         self.state.hashes.pairs()
     }

@@ -34,7 +34,7 @@ const CLOSED_POLL: Duration = Duration::from_millis(100);
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     /// Returns the group of the keyspace `name`, which may be the default keyspace. A nonzero `id`
     /// must match the keyspace's ID.
     pub(super) async fn identify(&self, name: &str, id: u64) -> Result<GroupId, ApiError> {

@@ -7,7 +7,6 @@ use super::KeyspacesService;
 use crate::api::admission::authentication::{caller_of, check_access};
 use crate::api::admission::password;
 use crate::api::rpc_table::Access;
-use crate::api::services::access::KeyspaceAccess;
 use bytes::{Bytes, BytesMut};
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::keyspaces_server::Keyspaces as _;
@@ -19,7 +18,7 @@ use quorate_kv::types::{ApiError, GroupId, Phase};
 use ring::digest::{SHA256, digest};
 use tonic::{Request, Status};
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     /// Returns whether a new keyspace must get auth. `open` and `root_password` are the creator's wishes.
     async fn must_close<T>(
         &self,

@@ -36,7 +36,7 @@ fn is_forced<M>(request: &Request<M>) -> bool {
     request.metadata().get(migration::FORCE_HEADER).is_some_and(|value| value == "true")
 }
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     async fn group_of(&self, name: &str) -> Result<GroupId, ApiError> {
         self.identify(if name.is_empty() { DEFAULT_KEYSPACE } else { name }, 0).await
     }
@@ -94,7 +94,7 @@ macro_rules! leader {
 }
 
 #[async_trait]
-impl Migration for KeyspacesService<KeyspaceAccess> {
+impl Migration for KeyspacesService {
     async fn check(
         &self,
         request: Request<pb::MigrationStartRequest>,

@@ -16,7 +16,6 @@ use crate::api::relay_channels::Relay;
 use crate::api::routing::naming::Naming;
 use crate::api::services::access::KeyspaceAccess;
 use crate::member::GroupStats;
-use crate::member::NodeHandle;
 use health::Observer;
 use quorate_engine::codec::Reader;
 use quorate_engine::io::Mono;
@@ -39,14 +38,14 @@ use tonic::{Request, Response, Status};
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-pub struct KeyspacesService<N = NodeHandle> {
-    pub node: N,
+pub(crate) struct KeyspacesService {
+    pub node: KeyspaceAccess,
     pub naming: Arc<Naming>,
     pub relay: Arc<Relay>,
     pub options: Arc<AuthOptions>,
 }
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     /// Looks up a named keyspace after a read barrier.
     async fn find(&self, name: &str) -> Result<GroupId, ApiError> {
         self.node.read_barrier().await?;
@@ -173,7 +172,7 @@ impl KeyspacesService<KeyspaceAccess> {
 }
 
 #[async_trait]
-impl Keyspaces for KeyspacesService<KeyspaceAccess> {
+impl Keyspaces for KeyspacesService {
     async fn create(
         &self,
         request: Request<pb::KeyspaceCreateRequest>,

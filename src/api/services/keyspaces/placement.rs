@@ -4,7 +4,6 @@
 use super::KeyspacesService;
 use crate::api::connection::server::ConnectionInfo;
 use crate::api::routing::forwarding;
-use crate::api::services::access::KeyspaceAccess;
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::keyspaces_client::KeyspacesClient;
@@ -14,7 +13,7 @@ use quorate_kv::types::{ApiError, ClusterCommand, GroupId, Member, NodeId};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     pub(super) async fn place(&self, command: PlaceCommand) -> Result<ClusterReply, ApiError> {
         self.node.propose_cluster(ClusterCommand::Place(command)).await
     }

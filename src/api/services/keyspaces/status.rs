@@ -7,7 +7,6 @@
 use super::KeyspacesService;
 use super::health::Observer;
 use crate::api::routing::forwarding;
-use crate::api::services::access::KeyspaceAccess;
 use quorate_engine::io::biased_select;
 use quorate_engine::types::placement::Members;
 use quorate_etcd_api::grpc::headers;
@@ -19,7 +18,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::{Code, Request};
 
-impl KeyspacesService<KeyspaceAccess> {
+impl KeyspacesService {
     /// Returns how long to wait for other members' statistics. The wait for a quorum is twice as long.
     /// With the default flags the two take 3 s, and they always leave the client time for the answer.
     fn host_timeout<T>(&self, request: &Request<T>) -> Duration {
