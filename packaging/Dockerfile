@@ -4,9 +4,9 @@
 #   docker run --network host -v quorate:/data quorate:0.6.0
 #   docker run -it -v quorate:/data quorate:0.6.0 sh
 #
-# That member listens on the host's localhost only. For other clients, require certificates: see docs/tls.md.
+# That member listens on the host's localhost only. For other clients, require certificates: see docs/deploy/tls.md.
 #
-# For kubeadm, build an image that runs as root and is named etcd (docs/kubernetes.md):
+# For kubeadm, build an image that runs as root and is named etcd (docs/deploy/kubernetes.md):
 #
 #   docker build -f packaging/Dockerfile --build-arg RUN_AS=0:0 -t REGISTRY/etcd:3.6.14-quorate.0.6.0 target/package/image
 FROM scratch

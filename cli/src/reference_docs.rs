@@ -15,8 +15,8 @@ that is listed without a value is a boolean; turn it off with `--flag=false`.
 
 Flags marked **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
 must keep their default value, or the member refuses to start.
-[Configuration syntax](../configuration.md) describes the format of flag values and of the
-configuration file. [Compatibility](../compatibility.md) lists the differences from etcd.
+[Configuration syntax](../deploy/configuration.md) describes the format of flag values and of the
+configuration file. [Compatibility](../from-etcd/compatibility.md) lists the differences from etcd.
 ";
 
 const CTL_INTRO: &str = "\

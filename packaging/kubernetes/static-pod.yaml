@@ -1,6 +1,6 @@
 # Replaces kubeadm's /etc/kubernetes/manifests/etcd.yaml on each control plane node, with the same certificates, ports and
 # directory. Fill in REGISTRY, NODE (the node's name), ADDRESS (its address) and CLUSTER (the value of --initial-cluster).
-# `kubeadm upgrade` overwrites this file unless it is given --etcd-upgrade=false: see docs/kubernetes.md.
+# `kubeadm upgrade` overwrites this file unless it is given --etcd-upgrade=false: see docs/deploy/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:

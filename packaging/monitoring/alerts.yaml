@@ -1,4 +1,4 @@
-# Prometheus alerting rules, explained in docs/monitoring.md. The name of the scrape job must contain "quorate" or "etcd".
+# Prometheus alerting rules, explained in docs/operate/monitoring.md. The name of the scrape job must contain "quorate" or "etcd".
 groups:
   - name: quorate
     rules:
@@ -15,7 +15,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}: Prometheus cannot scrape any member"
-          description: "Either all members are down, or Prometheus cannot reach them. See docs/failures.md."
+          description: "Either all members are down, or Prometheus cannot reach them. See docs/concepts/failures.md."
       # Uses the members' peer connections, because a lost member may also have disappeared from Prometheus' targets.
       - alert: QuorateQuorumAtRisk
         expr: |
@@ -85,14 +85,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.server_id }} has a {{ $labels.alarm_type }} alarm"
-          description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
+          description: "NOSPACE means that writes that add data are refused; see docs/operate/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
       - alert: QuorateDiskFull
         expr: max by (job, instance, file) (quorate_disk_full) == 1
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} is full"
-          description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+          description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/operate/disk-full.md."
       - alert: QuorateMemberOutOfService
         expr: count by (job, instance) (quorate_out_of_service)
         for: 2m

@@ -54,7 +54,7 @@ tests:
           - exp_labels: { job: quorate, instance: a, file: wal, severity: critical }
             exp_annotations:
               summary: "Member a: the disk that holds its wal is full"
-              description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+              description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/operate/disk-full.md."
       - eval_time: 15m
         alertname: QuorateDiskStalled
         exp_alerts:
@@ -113,7 +113,7 @@ tests:
           - exp_labels: { job: quorate, alarm_type: NOSPACE, server_id: 8e9e05c52164694d, severity: critical }
             exp_annotations:
               summary: "quorate: member 8e9e05c52164694d has a NOSPACE alarm"
-              description: "NOSPACE means that writes that add data are refused; see docs/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
+              description: "NOSPACE means that writes that add data are refused; see docs/operate/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
       - eval_time: 15m
         alertname: QuorateSpaceLow
         exp_alerts:
@@ -162,7 +162,7 @@ tests:
           - exp_labels: { job: quorate, severity: critical }
             exp_annotations:
               summary: "quorate: Prometheus cannot scrape any member"
-              description: "Either all members are down, or Prometheus cannot reach them. See docs/failures.md."
+              description: "Either all members are down, or Prometheus cannot reach them. See docs/concepts/failures.md."
   # Keyspace health. Member c is cut off, and from minute 20 on no member has a leader.
   - interval: 1m
     input_series:

@@ -1,7 +1,7 @@
 //! Damages one member's store file or WAL.
 //!
 //! The member must repair the damage, at the latest after one scrub. It may refuse to start only in
-//! the cases that docs/failures.md lists, and must then name the file; the final checks replace such
+//! the cases that docs/concepts/failures.md lists, and must then name the file; the final checks replace such
 //! a member. The other checkers ensure that no client ever receives the damaged data.
 
 use super::world::{Condition, Machine, Role, World};
@@ -143,7 +143,7 @@ fn damage_file(
         .map(|(number, _)| (number * unit_bytes) as u64)
         .collect();
     // Several damaged sectors at the end of a WAL can look like a torn write, which is a known
-    // limit (docs/failures.md).
+    // limit (docs/concepts/failures.md).
     let places = if unit_bytes == PAGE_BYTES { rng.between(1, PLACES_MAX) } else { 1 };
     for _ in 0..places.min(written.len() as u64) {
         let offset = written[rng.below(written.len() as u64) as usize];

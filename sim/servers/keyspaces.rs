@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Status;
 
-/// The TTL with which a restore grants a lease again that had ended (docs/keyspaces.md).
+/// The TTL with which a restore grants a lease again that had ended (docs/keyspaces/README.md).
 const RECREATED_TTL_SECONDS: i64 = 60;
 /// More groups than a run creates.
 const GROUPS_MAX: u64 = 1_000;

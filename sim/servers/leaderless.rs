@@ -14,7 +14,7 @@ use quorate_engine::types::version::ClusterVersion;
 use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
-/// The election timeouts after which such a stream must end (docs/guarantees.md).
+/// The election timeouts after which such a stream must end (docs/concepts/guarantees.md).
 const LEADERLESS_ELECTIONS: u64 = 5;
 /// The election timeouts for which a member may still count on a peer that has fallen silent.
 const NOTICE_ELECTIONS: u64 = 2;

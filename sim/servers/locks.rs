@@ -319,7 +319,7 @@ fn check_kept(key: &Bytes, command: &Command) -> Checked {
     Ok(())
 }
 
-/// Checks that a call which has failed with `server stopped` has left no key (docs/failures.md).
+/// Checks that a call which has failed with `server stopped` has left no key (docs/concepts/failures.md).
 fn check_withdrawn(model: &Model, name: &str, lease: LeaseId, status: &Status) -> Checked {
     let key = format!("{name}/{:x}", lease.0);
     let read = RangeRequest { range: KeyRange::single(key.clone()), ..RangeRequest::default() };

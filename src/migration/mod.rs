@@ -1,5 +1,5 @@
 //! Live migration and standby clusters: a keyspace follows another cluster, its *source*, forwards its
-//! clients' writes to it, and finally takes over. docs/migration.md has the operator's view.
+//! clients' writes to it, and finally takes over. docs/from-etcd/migration.md has the operator's view.
 //!
 //! ```text
 //!            start              forward               switch

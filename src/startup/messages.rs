@@ -14,7 +14,7 @@ use quorate_kv::types::{Member, NodeId, StorageError};
 /// These follow the advice to replace a member, which is a write to the cluster.
 const IF_MAJORITY_IS_LOST: &str = "Replacing a member needs a quorum of the others. If the majority \
                                    is lost, keep the remaining data directories, and see \
-                                   docs/recovery/majority.md, or docs/helm.md for the Helm chart";
+                                   docs/recovery/majority.md, or docs/deploy/helm.md for the Helm chart";
 const IF_NO_QUORUM: &str = "Replacing a member needs a quorum of the others. Without one, keep all \
                             data directories, and see docs/recovery/README.md";
 

@@ -1,5 +1,5 @@
 //! A member's log output. *warn* is for events that need an operator's attention, and *info* is for
-//! state changes. `docs/log.md` lists the messages.
+//! state changes. `docs/reference/log.md` lists the messages.
 //!
 //! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
 //! messages are rate-limited (`LogThrottle`).

@@ -47,10 +47,10 @@ fn no_empty_member_starts_in_the_place_of_an_unfinished_restore() {
 fn no_example_opens_a_port_on_all_interfaces() {
     for file in [
         "README.md",
-        "docs/helm.md",
+        "docs/deploy/helm.md",
         "docs/install.md",
-        "docs/kubernetes.md",
-        "docs/monitoring.md",
+        "docs/deploy/kubernetes.md",
+        "docs/operate/monitoring.md",
         "packaging/Dockerfile",
         "packaging/debian/default",
         "packaging/kubernetes/static-pod.yaml",

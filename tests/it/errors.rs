@@ -121,7 +121,7 @@ fn documented_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let source = ["src", "cli/src", "crates"].map(|dir| source_text(&root.join(dir))).concat();
     let source = source.replace("\\\"", "\"");
-    for name in ["errors.md", "log.md"] {
+    for name in ["reference/errors.md", "reference/log.md"] {
         let page = std::fs::read_to_string(root.join("docs").join(name)).expect("the page exists");
         let first_cells = page.lines().filter_map(|row| row.strip_prefix("| ")?.split(" |").next());
         let messages: Vec<&str> =

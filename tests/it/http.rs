@@ -91,7 +91,7 @@ fn health_and_its_options() {
     assert!(text.starts_with("[-]linearizable_read failed: etcdserver: no leader"), "{text}");
 }
 
-/// Name, type and labels of every etcd 3.6 metric that docs/compatibility.md promises.
+/// Name, type and labels of every etcd 3.6 metric that docs/from-etcd/compatibility.md promises.
 const METRICS: &[(&str, &str, &str)] = &[
     // Metrics that the etcd mixin's dashboard and alerts use.
     ("etcd_server_has_leader", "gauge", ""),
@@ -182,7 +182,7 @@ const METRICS: &[(&str, &str, &str)] = &[
     ("etcd_debugging_server_alarms", "gauge", "alarm_type server_id"),
 ];
 
-/// The etcd metrics that Quorate does not export. docs/compatibility.md gives the reason for each.
+/// The etcd metrics that Quorate does not export. docs/from-etcd/compatibility.md gives the reason for each.
 const ABSENT: &[&str] = &[
     "grpc_server_handling_seconds",
     "go_*",
@@ -286,9 +286,12 @@ fn metrics_have_etcds_names_types_and_labels() {
         let is_listed = METRICS.iter().any(|(listed, _, _)| listed == name);
         assert!(is_listed || name.starts_with("quorate_"), "{name} is in no list");
     }
-    let document = include_str!("../../docs/compatibility.md");
+    let document = include_str!("../../docs/from-etcd/compatibility.md");
     for name in ABSENT {
-        assert!(document.contains(&format!("`{name}`")), "docs/compatibility.md lacks {name}");
+        assert!(
+            document.contains(&format!("`{name}`")),
+            "docs/from-etcd/compatibility.md lacks {name}"
+        );
     }
 
     // The values match the requests above.

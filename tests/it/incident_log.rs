@@ -1,5 +1,5 @@
 //! Stages an incident and checks that the log output alone explains it. The messages are etcd's,
-//! because runbooks and alerts search for them. `docs/log.md` explains each one.
+//! because runbooks and alerts search for them. `docs/reference/log.md` explains each one.
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};

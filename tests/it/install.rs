@@ -93,7 +93,7 @@ fn packaging_and_docs_name_this_release() {
         ("CHANGELOG.md", format!("\n## {version}\n")),
         ("README.md", format!("| Status | {version} ")),
         ("docs/install.md", format!("quorate_{version}_amd64.deb")),
-        ("docs/kubernetes.md", format!("imageTag: {kubeadm_tag}\n")),
+        ("docs/deploy/kubernetes.md", format!("imageTag: {kubeadm_tag}\n")),
         ("packaging/Dockerfile", format!("quorate:{version} ")),
         ("packaging/Dockerfile", format!("/etcd:{kubeadm_tag} ")),
         ("packaging/debian/changelog", format!("quorate ({version}) ")),
@@ -110,7 +110,7 @@ fn packaging_and_docs_name_this_release() {
 #[test]
 fn the_published_packages_hold_what_their_builds_read() {
     for (package, files) in [
-        ("quorate", ["src/lib.rs", "docs/monitoring.md", "src/api/console/index.html"]),
+        ("quorate", ["src/lib.rs", "docs/operate/monitoring.md", "src/api/console/index.html"]),
         ("quorate-etcd-api", ["src/lib.rs", "generated/descriptors.bin", "generated/quorate.rs"]),
         ("quorate-kv", ["src/lib.rs", "src/machine.rs", "src/mvcc/mod.rs"]),
         ("quorate-backup", ["src/lib.rs", "src/restore.rs", "src/snapshot/mod.rs"]),

@@ -92,7 +92,7 @@ fn raise(member: &Member, alarm: &str) {
 fn the_page_on_migration() {
     let etcd = etcd_server();
     let beside = etcd.parent().expect("a directory");
-    run_script("live-migration", &commands("migration.md"), "127.3.66", &[beside]);
+    run_script("live-migration", &commands("from-etcd/migration.md"), "127.3.66", &[beside]);
 }
 
 #[requires(quorate, etcdctl)]

@@ -51,60 +51,61 @@ pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
 #[requires(quorate, etcdctl)]
 #[test]
 fn members() {
-    run_page("members.md", "127.3.8");
+    run_page("operate/members.md", "127.3.8");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn sites() {
-    run_page("sites.md", "127.3.81");
+    run_page("deploy/sites.md", "127.3.81");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn placement() {
-    run_page("placement.md", "127.3.31");
+    run_page("keyspaces/placement.md", "127.3.31");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn keyspaces() {
-    run_page("keyspaces.md", "127.3.11");
+    run_page("keyspaces/README.md", "127.3.11");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn locks() {
-    run_page("locks.md", "127.3.114");
+    run_page("concepts/locks.md", "127.3.114");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn users() {
-    run_page("users.md", "127.3.9");
+    run_page("deploy/users.md", "127.3.9");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn disk_full() {
-    run_page("disk-full.md", "127.3.10");
+    run_page("operate/disk-full.md", "127.3.10");
 }
 
 #[requires(quorate, etcdctl)]
 #[test]
 fn upgrade() {
-    run_page("upgrade.md", "127.3.32");
+    run_page("operate/upgrade.md", "127.3.32");
 }
 
 #[requires(quorate, etcdctl, openssl)]
 #[test]
 fn certificates() {
-    run_script("tls.md", &commands("tls.md"), "127.3.12", &[]);
+    run_script("deploy/tls.md", &commands("deploy/tls.md"), "127.3.12", &[]);
 }
 
 #[test]
 fn every_error_is_explained() {
-    let page = std::fs::read_to_string(docs().join("errors.md")).expect("the page is there");
+    let page =
+        std::fs::read_to_string(docs().join("reference/errors.md")).expect("the page is there");
     for error in errors::ALL {
         let text = errors::row(error).1.trim_start_matches("etcdserver: ");
         assert!(page.contains(&format!("`{text}`")), "{text}");
@@ -113,7 +114,8 @@ fn every_error_is_explained() {
 
 #[test]
 fn every_alert_is_explained() {
-    let page = std::fs::read_to_string(docs().join("monitoring.md")).expect("the page is there");
+    let page =
+        std::fs::read_to_string(docs().join("operate/monitoring.md")).expect("the page is there");
     let rules = docs().join("../packaging/monitoring/alerts.yaml");
     let rules = std::fs::read_to_string(rules).expect("the rules are there");
     let names: Vec<&str> =
@@ -129,11 +131,18 @@ fn links_lead_somewhere() {
     let mut pages: Vec<PathBuf> = ["README.md", "ARCHITECTURE.md", "HACKING.md", "SIMULATION.md"]
         .map(|name| root.join(name))
         .into();
-    for dir in [docs(), docs().join("recovery"), docs().join("reference")] {
-        let inner =
-            std::fs::read_dir(dir).expect("a folder").map(|one| one.expect("an entry").path());
-        pages.extend(inner.filter(|path| path.extension().is_some_and(|ending| ending == "md")));
+    let mut folders = vec![docs()];
+    while let Some(folder) = folders.pop() {
+        let entries = std::fs::read_dir(folder).expect("a folder");
+        for path in entries.map(|entry| entry.expect("an entry").path()) {
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|ending| ending == "md") {
+                pages.push(path);
+            }
+        }
     }
+
     let anchor = |line: &str| {
         let words = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         words.chars().filter(|c| c.is_alphanumeric() || *c == '-').collect::<String>()

@@ -1,4 +1,4 @@
-//! Runs the commands of docs/recovery and docs/migration-offline.md as written. Each recovery page runs
+//! Runs the commands of docs/recovery and docs/from-etcd/with-a-backup.md as written. Each recovery page runs
 //! after the commands that start the example cluster.
 
 mod snapshots;
@@ -133,7 +133,7 @@ fn moving_in_and_out() {
         etcdctl --endpoints $client get here | grep 'in a keyspace'";
     run_script(
         "migration",
-        &(commands("migration-offline.md") + onto + named),
+        &(commands("from-etcd/with-a-backup.md") + onto + named),
         "127.3.6",
         &[beside],
     );

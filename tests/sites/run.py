@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Loses each site in turn, first of three sites and then of two with a tiebreaker (docs/sites.md).
+"""Loses each site in turn, first of three sites and then of two with a tiebreaker (docs/deploy/sites.md).
 
     tests/sites/run.py target/release/quorate
 

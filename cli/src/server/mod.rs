@@ -196,7 +196,7 @@ async fn run(
              the cluster when the member joined. Remove the member, add it again, and start it \
              with an empty data directory and --initial-cluster-state existing. That needs a \
              quorum of the other members. If the majority is lost, keep the remaining data \
-             directories, and see docs/recovery/majority.md, or docs/helm.md for the Helm chart"
+             directories, and see docs/recovery/majority.md, or docs/deploy/helm.md for the Helm chart"
                 .to_string()
         }
         ExitReason::Duplicate => {

@@ -25,7 +25,7 @@ autoCompactionRetention: 1h
 flags: {}
 #  cache-bytes: 1073741824
 
-# Mutual TLS for clients and peers. See docs/helm.md.
+# Mutual TLS for clients and peers. See docs/deploy/helm.md.
 tls:
   # null:  a new release gets certificates that the chart generates, and an installed release keeps what it has.
   # true:  the certificate comes from `secret` or `issuer`.
@@ -69,7 +69,7 @@ backup:
   # Defaults to the members' resources.
   resources: {}
 
-# While this is enabled, the pods restore their volumes from a backup, and no member runs. See docs/helm.md.
+# While this is enabled, the pods restore their volumes from a backup, and no member runs. See docs/deploy/helm.md.
 restore:
   enabled: false
   # The URL of a continuous backup, or the path of a continuous backup or a snapshot on `claim`. If it is empty, each pod

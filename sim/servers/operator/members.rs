@@ -21,7 +21,7 @@ use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_engine::io::MemDisk;
 
 const POLL_US: u64 = 5 * MS;
-/// The longest time that a removed member keeps running (docs/members.md), and its shutdown.
+/// The longest time that a removed member keeps running (docs/operate/members.md), and its shutdown.
 const REMOVED_EXIT_US: u64 = 62 * SECOND;
 
 impl Operator {

@@ -38,7 +38,7 @@ impl<'a> Member<'a> {
             response.errors.iter().find_map(|error| error.strip_prefix(DISK_FULL))
         });
         let exported = (report.sum("quorate_disk_full") > 0.0)
-            .then_some("free up space on the full disk. See docs/disk-full.md");
+            .then_some("free up space on the full disk. See docs/operate/disk-full.md");
         let peers = report.series("etcd_network_active_peers");
         Member {
             report,

@@ -46,7 +46,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
                 only.label
             ),
             "the member logs their addresses. Run `quorate ctl diagnose` on them, to see whether \
-             this member belongs to their cluster. See docs/startup.md",
+             this member belongs to their cluster. See docs/recovery/startup.md",
         );
     }
     for (id, reasons) in &cluster.refused {
@@ -169,7 +169,7 @@ fn refusal(
                 "the members were restored from different snapshots, or one member started empty. \
                  Stop the member whose data you did not intend, and move its data directory away. \
                  Then restore it with the same snapshot and flags as the others. See \
-                 docs/startup.md",
+                 docs/recovery/startup.md",
             );
         }
         "older_copy" => {
@@ -200,7 +200,7 @@ fn refusal(
             "cluster ID mismatch",
             "check that no process of another cluster uses the member's peer URL. Otherwise \
              compare the --initial-cluster and --initial-cluster-token with which the members were \
-             bootstrapped or restored. See docs/startup.md",
+             bootstrapped or restored. See docs/recovery/startup.md",
         ),
         "removed" => (
             "the process has the ID of a member that was removed from the cluster",
@@ -209,7 +209,7 @@ fn refusal(
         ),
         "version" => (
             "its release does not support the cluster version",
-            "upgrade the member. See docs/upgrade.md",
+            "upgrade the member. See docs/operate/upgrade.md",
         ),
         "wrong_member" => (
             "a peer URL leads to a different member",

@@ -167,12 +167,12 @@ fn remedy(state: State, cause: &Cause) -> &'static str {
         (State::NoReplicas, _) => {
             "requests to the keyspace fail. Run `keyspace placement` to see which members host \
              it, and bring a majority of them back. Only if their data is permanently lost, see \
-             docs/placement.md"
+             docs/keyspaces/placement.md"
         }
         (State::NoQuorum, _) => {
             "writes and linearizable reads fail. Run `keyspace placement` to see which members \
              host the keyspace, and bring them back. Only if their data is permanently lost, see \
-             docs/placement.md"
+             docs/keyspaces/placement.md"
         }
         (State::NoLeader, _) => {
             "writes and linearizable reads fail. Check that the members that host the keyspace \

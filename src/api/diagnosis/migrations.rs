@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// source too, because linearizable reads wait as long.
 const LAG_SECONDS_MAX: f64 = 5.0;
 const STATUS: &str = "`quorate ctl migrate status --all-keyspaces` shows the cause and the next step. \
-                      See docs/migration.md";
+                      See docs/from-etcd/migration.md";
 
 /// For each state of `quorate_migration_source`, the kind of problem, if it is one, and its description.
 const SOURCE_STATES: &[(&str, Option<&str>, &str)] = &[

@@ -75,7 +75,7 @@ fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
             "keyspace_restore" => (
                 format!("the restore of keyspace {subjects}"),
                 "wait for `keyspace restore` or `keyspace clone`. If that command was killed, run it \
-                 again. See docs/keyspaces.md",
+                 again. See docs/keyspaces/README.md",
             ),
             "downgrade" => (
                 format!("the downgrade to etcd {subjects}"),
@@ -129,7 +129,7 @@ fn long_commands(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 }
 
 fn upgrade(cluster: &Cluster<'_>, found: &mut Diagnosis) {
-    const FINISH: &str = "this is expected during an upgrade; finish the upgrade or roll it back. See docs/upgrade.md";
+    const FINISH: &str = "this is expected during an upgrade; finish the upgrade or roll it back. See docs/operate/upgrade.md";
     let statuses =
         cluster.responding.iter().filter_map(|member| member.report.status.as_ref().ok());
     let versions: BTreeSet<String> =

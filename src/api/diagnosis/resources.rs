@@ -130,7 +130,7 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 }
 
 const FENCE: &str = "if another cluster has taken over from this one, the alarm is its fence, and \
-                     must stay (docs/migration.md)";
+                     must stay (docs/from-etcd/migration.md)";
 
 /// NOSPACE is raised both for a full disk and for a reached quota, and the remedies differ.
 fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
@@ -165,7 +165,7 @@ fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
             "{} raised the NOSPACE alarm{cause}: writes that add data are rejected",
             cluster.name(id)
         ),
-        format!("{remedy}. See docs/disk-full.md"),
+        format!("{remedy}. See docs/operate/disk-full.md"),
     );
 }
 
@@ -239,7 +239,7 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
             found.add(
                 "near-quota",
                 format!("keyspace {name} on {label} is at {percent:.0}% of its uncompressed limit"),
-                "raise the quota, or delete keys and compact the history. See docs/tuning.md",
+                "raise the quota, or delete keys and compact the history. See docs/deploy/tuning.md",
             );
         }
     }

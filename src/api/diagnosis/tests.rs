@@ -1,4 +1,4 @@
-//! The findings for every row of docs/failures.md, from the reports that members give in that state.
+//! The findings for every row of docs/concepts/failures.md, from the reports that members give in that state.
 
 use super::Diagnosis;
 use super::facts::DISK_FULL;
@@ -129,7 +129,7 @@ fn second_cluster(all: &mut States) {
 
 const DAMAGED: &str = "quorate_storage_damaged{kind=\"page\"} 1";
 
-/// The start of a row of docs/failures.md, a state that it leads to, the expected kinds of
+/// The start of a row of docs/concepts/failures.md, a state that it leads to, the expected kinds of
 /// findings, and a part of the expected text.
 const ROWS: &[(&str, Fault, &str, &str)] = &[
     ("A follower crashes", down, "unreachable", "If its process has exited"),
@@ -357,7 +357,7 @@ fn each_failure_is_named_on_any_member_with_and_without_credentials() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "it compares with a page of the repository")]
 fn every_documented_failure_has_a_case() {
-    let page = std::fs::read_to_string(crate::repository().join("docs/failures.md"));
+    let page = std::fs::read_to_string(crate::repository().join("docs/concepts/failures.md"));
     let page = page.expect("the page");
     let tables = page.split_once("## A change of leader").expect("a heading").0;
     for row in tables

@@ -1,5 +1,5 @@
 //! The list of inputs that Quorate intentionally treats differently from etcd.
-//! docs/compatibility.md has the same list as a table.
+//! docs/from-etcd/compatibility.md has the same list as a table.
 
 use super::Outcome;
 
@@ -11,7 +11,7 @@ pub struct Difference {
     forms: &'static [&'static str],
     /// Whether Quorate accepts the matching inputs.
     is_accepted: bool,
-    /// `input`, `etcd` and `quorate` are the cells of the row in docs/compatibility.md.
+    /// `input`, `etcd` and `quorate` are the cells of the row in docs/from-etcd/compatibility.md.
     pub input: &'static str,
     etcd: &'static str,
     quorate: &'static str,
@@ -260,7 +260,7 @@ pub fn find(area: &str, form: &str, quorate: &Outcome) -> Option<&'static Differ
 
 #[test]
 fn the_documentation_has_the_same_list() {
-    let page = include_str!("../../../docs/compatibility.md");
+    let page = include_str!("../../../docs/from-etcd/compatibility.md");
     let (_, section) =
         page.split_once("\n## Inputs that are treated differently\n").expect("a heading");
     let section = section.split("\n## ").next().unwrap_or_default();

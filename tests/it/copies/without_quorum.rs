@@ -176,7 +176,7 @@ fn a_refused_start_names_the_procedure_for_a_lost_majority() {
 
     cluster.members[1].start();
     assert_exits_with_advice(&mut cluster.members[1]);
-    assert!(cluster.members[1].log_text().contains("docs/helm.md"));
+    assert!(cluster.members[1].log_text().contains("docs/deploy/helm.md"));
 
     let joining = &mut cluster.members[2];
     joining.set_flag("--initial-cluster-state", "existing");

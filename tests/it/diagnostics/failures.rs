@@ -1,4 +1,4 @@
-//! What `diagnose` reports for the failures of docs/failures.md, from every endpoint, with and
+//! What `diagnose` reports for the failures of docs/concepts/failures.md, from every endpoint, with and
 //! without auth. `hosts` has the rows that need a faulty disk, clock or network.
 
 use super::verdict::{FLAGS, ROOT, Verdict, enable_auth, two_leaders};

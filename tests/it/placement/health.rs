@@ -70,7 +70,7 @@ fn a_member_without_a_replica_names_what_is_lost() {
         "keyspace single has no reachable replica (0 of 1 replicas reachable; unreachable: m3)",
         "keyspace pair has no quorum (1 of 2 replicas reachable; unreachable: m3)",
         "keyspace all is under-replicated",
-        "docs/placement.md",
+        "docs/keyspaces/placement.md",
     ];
     diagnoses(first, &[], &findings);
     let labelled = |name: &str, state: &str| {

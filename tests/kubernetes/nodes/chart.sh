@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The steps for the Helm chart (docs/helm.md). They need `services`, and form two chains:
+# The steps for the Helm chart (docs/deploy/helm.md). They need `services`, and form two chains:
 #   install, [rollout,] backup, restore, [lost_volume,] [lost_majority,] reinstall, lost_volumes
 #     the releases `store`, with the default certificates and then auth, and `copy`, with a certificate of its own
 #   upgrade, evictions
@@ -141,7 +141,7 @@ step_install() {
 $(lab_values)
 backup: { enabled: true, claim: backups, location: store }
 END
-  manual helm.md Install 1 | follow
+  manual deploy/helm.md Install 1 | follow
   copy_client_certificate
 
   local url=https://store.default.svc.cluster.local
@@ -158,7 +158,7 @@ END
 
 copy_client_certificate() {
   mkdir -p store-tls
-  manual helm.md Install 2 | (cd store-tls && follow)
+  manual deploy/helm.md Install 2 | (cd store-tls && follow)
 }
 
 pod_address() {
@@ -259,7 +259,7 @@ follow_as_root() {
 
 # follow_for_copy HEADING N: the manual's commands for `store`, applied to `copy`.
 follow_for_copy() {
-  manual helm.md "$1" "$2" | sed 's/\bstore\b/copy/g; s/values.yaml/copy.yaml/' | follow_as_root
+  manual deploy/helm.md "$1" "$2" | sed 's/\bstore\b/copy/g; s/values.yaml/copy.yaml/' | follow_as_root
 }
 
 # has_data POD VALUE: the pod serves all keyspaces of step_backup, and asks for a password.
@@ -284,14 +284,14 @@ step_backup() {
   kubectl create secret generic backup --from-literal ETCDCTL_USER=root:secret
   sed -i 's/location: store/&, secret: backup/' values.yaml
   helm upgrade store $CHART_PATH -f values.yaml
-  manual helm.md "Back up" 1 | follow
+  manual deploy/helm.md "Back up" 1 | follow
 
-  manual helm.md "Back up" 2 | follow_as_root
+  manual deploy/helm.md "Back up" 2 | follow_as_root
   prints shop quorate utl snapshot status backup.db --keyspaces
   prints '^600$' stat -c %a backup.db
 
   # Without the password, the snapshot fails, and the earlier file must stay.
-  if manual helm.md "Back up" 2 | follow; then fail "a snapshot was saved without a password"; fi
+  if manual deploy/helm.md "Back up" 2 | follow; then fail "a snapshot was saved without a password"; fi
   prints shop quorate utl snapshot status backup.db --keyspaces
 
   as_root store-0 snapshot save /tmp/copied.db
@@ -319,9 +319,9 @@ END
   refused 'store-backup still writes' "${install[@]}" --set restore.claim=backups
   refused 'cannot be mounted on several nodes' "${install[@]}" --set restore.claim=data-store-0
 
-  manual helm.md "Restore into a new release" 1 | sed "s/TIME/$time/" | follow
+  manual deploy/helm.md "Restore into a new release" 1 | sed "s/TIME/$time/" | follow
   helm uninstall store
-  manual helm.md "Restore into a new release" 2 | follow
+  manual deploy/helm.md "Restore into a new release" 2 | follow
 
   for pod in copy-{0,1,2}; do has_data "$pod" "backed up"; done
   refused compacted as_root copy-0 get precious --rev "$lost_revision"
@@ -385,11 +385,11 @@ from_node_as_root() {
 step_reinstall() {
   helm uninstall copy
   echo "rollout: { minReadySeconds: 0, stopDelaySeconds: 0 }" >>values.yaml
-  manual helm.md Install 1 | follow
+  manual deploy/helm.md Install 1 | follow
   eventually prints '^too late$' from_node_as_root store-tls get precious
 
   mv store-tls leaked-tls
-  manual helm.md "Replace the CAs" 1 | follow
+  manual deploy/helm.md "Replace the CAs" 1 | follow
   copy_client_certificate
   eventually prints '^too late$' from_node_as_root store-tls get precious
   refused 'unknown certificate authority|connection was closed|reset by peer' from_node_as_root leaked-tls get precious
@@ -408,9 +408,9 @@ step_lost_volumes() {
   kubectl delete pod store-{0,1,2} --wait=false
   eventually ctl store-0 put precious "in the empty cluster"
 
-  manual helm.md "$heading" 1 | follow
-  manual helm.md "$heading" 2 | sed "s/HISTORY/$history/; s/TIME/$time/" | follow
-  manual helm.md "Recover from the loss of a majority" 4 | follow
+  manual deploy/helm.md "$heading" 1 | follow
+  manual deploy/helm.md "$heading" 2 | sed "s/HISTORY/$history/; s/TIME/$time/" | follow
+  manual deploy/helm.md "Recover from the loss of a majority" 4 | follow
 
   for pod in store-{0,1,2}; do has_data "$pod" "before the loss"; done
   prints before- kubectl exec store-0 -- ls /data

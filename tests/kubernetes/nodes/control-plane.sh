@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The steps in which Quorate is the store of Kubernetes itself (docs/kubernetes.md). After `kubeadm`, each can run alone.
+# The steps in which Quorate is the store of Kubernetes itself (docs/deploy/kubernetes.md). After `kubeadm`, each can run alone.
 
 PKI=/etc/kubernetes/pki/etcd
 MANIFESTS=/etc/kubernetes/manifests
@@ -122,7 +122,7 @@ fill_in() {
 }
 
 move_commands() {
-  manual kubernetes.md "Move a running cluster" "$1"
+  manual deploy/kubernetes.md "Move a running cluster" "$1"
 }
 
 stop_with_snapshot() {
@@ -206,7 +206,7 @@ shell_container() {
 
 # back_up_in_pod NODE: saves backup.db.
 back_up_in_pod() {
-  manual kubernetes.md "Back up and restore" 1 | fill_in "$1" | follow
+  manual deploy/kubernetes.md "Back up and restore" 1 | fill_in "$1" | follow
   mv backup-*.db backup.db
   prints '^600$' stat -c %a backup.db
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the image, the static pod and the Helm chart on three real nodes (kubeadm, kubelet, containerd, runc), all on this
-# machine. The procedures are read from docs/kubernetes.md and docs/helm.md.
+# machine. The procedures are read from docs/deploy/kubernetes.md and docs/deploy/helm.md.
 #
 #   TOOLS=DIRECTORY tests/kubernetes/nodes/run.sh [STEP...]        as root
 #

@@ -62,7 +62,7 @@ impl Blockers<'_> {
             return Ok(());
         }
         Err(format!(
-            "{}. Restart the unreachable members. If they are permanently lost, see docs/placement.md",
+            "{}. Restart the unreachable members. If they are permanently lost, see docs/keyspaces/placement.md",
             self.shown
         ))
     }

@@ -622,7 +622,7 @@ mod tests {
 
     #[test]
     fn the_documentation_names_every_flag() {
-        let page = include_str!("../../../../docs/compatibility.md");
+        let page = include_str!("../../../../docs/from-etcd/compatibility.md");
         for flag in flags() {
             assert!(page.contains(&format!("`{}`", flag.name)), "{}", flag.name);
         }

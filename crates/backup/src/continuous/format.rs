@@ -1,6 +1,6 @@
 //! Backup format 2: the object names, and the protobuf messages that the objects contain.
 //!
-//! docs/reference/formats.md describes the format. Field numbers are persisted and must not change.
+//! docs/internals/formats.md describes the format. Field numbers are persisted and must not change.
 
 use bytes::Bytes;
 use flate2::Compression;

@@ -3,7 +3,7 @@
 //!
 //! `run` follows a Quorate or etcd cluster and writes the backup. `prepare` turns the backup into a
 //! restore source for any covered time or revision, and `list` and `verify` inspect the backup.
-//! docs/recovery/continuous-backup.md describes the guarantees, and docs/reference/formats.md the
+//! docs/recovery/continuous-backup.md describes the guarantees, and docs/internals/formats.md the
 //! format.
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Derives which members may lead, from the rules in "One slow member" in `docs/failures.md`.
+//! Derives which members may lead, from the rules in "One slow member" in `docs/concepts/failures.md`.
 //!
 //! A fault gives a member's waits a lower and an upper bound. A leader must hand over only if it is
 //! clearly slower than another member wherever within those bounds the waits fall.

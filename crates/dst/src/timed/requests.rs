@@ -326,7 +326,7 @@ impl TimeChecker {
         let each_us = self.timing.request_timeout_us + late_us;
         let mut limit_us = self.timing.client_us + request.demands.len() as u64 * each_us;
 
-        // The request's timeout begins after this wait ("After a start" in `docs/failures.md`).
+        // The request's timeout begins after this wait ("After a start" in `docs/concepts/failures.md`).
         if self.may_be_catching_up(member, began_us) {
             limit_us += 2 * self.timing.election_us + 2 * SECOND;
         }

@@ -48,7 +48,7 @@ pub enum StreamError {
 pub const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP instead of Quorate's peer \
     protocol. It leads to an HTTP proxy, a client URL or an etcd member. A proxy between members \
     must run in TCP mode. etcd and Quorate members cannot be mixed in one cluster (see \
-    docs/migration.md)";
+    docs/from-etcd/migration.md)";
 /// The reason for ending a handshake that the other end has closed without a word.
 pub(super) const NO_GREETING: &str = "closed by the peer before the handshake. If the peer URL \
     leads through a proxy, that must run in TCP mode and be able to reach the member";

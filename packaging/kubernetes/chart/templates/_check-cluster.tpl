@@ -6,7 +6,7 @@
   {{- /* A list is never empty unless `lookup` has no cluster to ask. */}}
   {{- $claims := lookup "v1" "PersistentVolumeClaim" .Release.Namespace "" }}
   {{- if and (not $claims) (kindIs "invalid" .Values.tls.enabled) }}
-    {{- fail "tls.enabled must be set when the chart is rendered without a cluster, as by `helm template` or Argo CD, because the chart cannot see an installed release or its certificates. Set it to true, with tls.issuer or tls.secret, or to false for a store that every pod can change. A release that was installed from the chart 0.5 without this setting needs false. To have certificates generated, use `helm install`, or add --dry-run=server. See docs/helm.md" }}
+    {{- fail "tls.enabled must be set when the chart is rendered without a cluster, as by `helm template` or Argo CD, because the chart cannot see an installed release or its certificates. Set it to true, with tls.issuer or tls.secret, or to false for a store that every pod can change. A release that was installed from the chart 0.5 without this setting needs false. To have certificates generated, use `helm install`, or add --dry-run=server. See docs/deploy/helm.md" }}
   {{- end }}
 
   {{- with $installed }}
@@ -49,7 +49,7 @@
   {{- end }}
 
   {{- if and $kept (lt (mul 2 $kept) (int64 $root.Values.replicas)) (not ($root.Values.restore).enabled) }}
-    {{- fail (printf "only %d of %v members have a claim, so the others would start an empty cluster. Set replicas as in the earlier release, or see \"Recover from the loss of a majority\" in docs/helm.md" $kept $root.Values.replicas) }}
+    {{- fail (printf "only %d of %v members have a claim, so the others would start an empty cluster. Set replicas as in the earlier release, or see \"Recover from the loss of a majority\" in docs/deploy/helm.md" $kept $root.Values.replicas) }}
   {{- end }}
 {{- end }}
 
@@ -62,7 +62,7 @@
   {{- if and $claim $hasPeers (eq .Values.antiAffinity "required") }}
     {{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
       {{- if not (or (has "ReadWriteMany" .spec.accessModes) (has "ReadOnlyMany" .spec.accessModes)) }}
-        {{- fail (printf "restore.claim %s cannot be mounted on several nodes. See \"Restore from a file\" in docs/helm.md" $claim) }}
+        {{- fail (printf "restore.claim %s cannot be mounted on several nodes. See \"Restore from a file\" in docs/deploy/helm.md" $claim) }}
       {{- end }}
     {{- end }}
   {{- end }}

@@ -19,7 +19,7 @@
   {{- $installed := include "installedCertificates" . }}
   {{- if and (not $isUnset) (not $tls.enabled) }}none
   {{- else if and (eq $installed "generated") $hasOwn }}
-    {{- fail "the release has generated certificates, and a rollout to others would split its members. See \"Replace the CAs\" in docs/helm.md" }}
+    {{- fail "the release has generated certificates, and a rollout to others would split its members. See \"Replace the CAs\" in docs/deploy/helm.md" }}
   {{- else if and (eq $installed "supplied") (not $tls.enabled) (not $hasOwn) }}
     {{- fail "the release has a certificate of its own, but these values name none. Repeat its tls settings, or pass --reuse-values" }}
   {{- else if or (eq $installed "generated") (and $installed $isUnset) }}{{ $installed }}

@@ -1,6 +1,6 @@
 {{- /*
 Nothing could renew a certificate between two upgrades, so an expiry would only be an outage. Access is withdrawn by replacing
-the CAs: see docs/helm.md.
+the CAs: see docs/deploy/helm.md.
 */}}
 {{- $days := 36500 }}
 {{- if include "isGenerated" . }}

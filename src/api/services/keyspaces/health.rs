@@ -138,7 +138,7 @@ impl Observer {
             reasons.push(format!(
                 "member {member} cannot be removed: it holds replicas of {}, and those replicas \
                  have no quorum. Restart the unreachable members. If those members are permanently \
-                 lost, restore each keyspace from a surviving replica (see docs/placement.md)",
+                 lost, restore each keyspace from a surviving replica (see docs/keyspaces/placement.md)",
                 list(&no_quorum)
             ));
         }

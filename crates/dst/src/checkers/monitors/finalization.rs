@@ -1,5 +1,5 @@
 //! Checks that a member begins to finalize an upgrade, or takes part in that, only under the
-//! conditions in docs/upgrade.md.
+//! conditions in docs/operate/upgrade.md.
 
 use crate::checkers::invariants::control::control;
 use crate::ensure;

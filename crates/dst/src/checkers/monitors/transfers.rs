@@ -1,4 +1,4 @@
-//! Checks when a leader begins or puts off an optional transfer, against docs/failures.md.
+//! Checks when a leader begins or puts off an optional transfer, against docs/concepts/failures.md.
 
 use crate::checkers::invariants::control::control;
 use crate::ensure;

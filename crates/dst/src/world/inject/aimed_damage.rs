@@ -122,7 +122,7 @@ impl<A: Application> World<A> {
             }
             0
         } else if rng.chance(1, 2) {
-            // The other meta page may be torn, or older than a snapshot (docs/failures.md).
+            // The other meta page may be torn, or older than a snapshot (docs/concepts/failures.md).
             self.slots[m].must_restart = false;
             meta_at
         } else {

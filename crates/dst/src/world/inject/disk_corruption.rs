@@ -4,7 +4,7 @@
 //! other damaged, wiped or gone members. Damaged data must never be served or truncated away.
 //!
 //! A running member must repair whatever damage it finds (`checkers::repair`). It may refuse to
-//! start only after the kinds of damage that docs/failures.md lists, and must then name the file.
+//! start only after the kinds of damage that docs/concepts/failures.md lists, and must then name the file.
 
 use crate::ensure;
 use crate::faults::{Act, Fault};

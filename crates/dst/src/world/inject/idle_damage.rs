@@ -343,7 +343,7 @@ impl<A: Application> World<A> {
     }
 
     /// Returns whether member `m` is the group's only voter, and has not yet sent the entry to a
-    /// learner. Damage to that entry would be the loss that docs/failures.md lists as a known limit.
+    /// learner. Damage to that entry would be the loss that docs/concepts/failures.md lists as a known limit.
     fn has_only_committed_copy(&self, m: usize, group: GroupId, index: LogIndex) -> bool {
         let has_entry = |other: usize| {
             let state = self.slots[other].live.as_ref().and_then(|it| it.raft_state(group));

@@ -1,4 +1,4 @@
-//! The failures that docs/failures.md lists as known limits, and the nearest ones that lose nothing.
+//! The failures that docs/concepts/failures.md lists as known limits, and the nearest ones that lose nothing.
 //!
 //! They would break the invariants of the main cluster, so each runs in a separate one. That cluster
 //! makes two writes. After the failure it must wait, refuse, keep or lose the second write exactly as

@@ -42,7 +42,7 @@ impl<A: Application> World<A> {
     }
 
     /// Shares the blocks of the member's files under `path` with a copy. That takes away the space
-    /// which a running checkpoint has reserved (docs/disk-full.md).
+    /// which a running checkpoint has reserved (docs/operate/disk-full.md).
     pub(super) fn copy_files(&mut self, m: usize, path: &str) {
         if let Some(live) = &self.slots[m].live {
             self.slots[m].has_raced_with_copy |= live.applier().is_checkpoint_running();

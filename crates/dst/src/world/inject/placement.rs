@@ -163,7 +163,7 @@ impl<A: Application> World<A> {
             })
         };
         // A member that fails after it has lost its vote cannot take the replica back. Without
-        // another host, the group is safer with the voters that it has (docs/placement.md).
+        // another host, the group is safer with the voters that it has (docs/keyspaces/placement.md).
         let is_down = |id: &NodeId| live(*id).is_none();
         if it.target == it.homes
             && it.target.iter().any(|id| is_down(id) && conf.learners.contains(id))

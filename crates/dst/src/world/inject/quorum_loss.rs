@@ -261,7 +261,7 @@ impl<A: Application> World<A> {
     }
 
     /// Returns whether the group has no leader because of a torn entry that only a member which is down
-    /// can decide about. See "An interrupted write can make a quorum wait" in `docs/failures.md`.
+    /// can decide about. See "An interrupted write can make a quorum wait" in `docs/concepts/failures.md`.
     fn needs_absent_voter(&self, group: GroupId) -> bool {
         if self.service.down.is_empty() || self.leader_of(group).is_some() {
             return false;
