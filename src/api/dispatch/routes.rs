@@ -1,5 +1,6 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
+use super::http_endpoints as pages;
 use super::provisional::Provisional;
 use super::remote::certificate_in;
 use super::response::{CountedBody, ResponseFuture};
@@ -10,11 +11,11 @@ use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::connection::server::{ConnectionInfo, Hop, RequestHandler, Serves};
+use crate::api::routing::forwarding;
 use crate::api::routing::forwarding::RelayChannel;
 use crate::api::routing::keyspace_selection::{Context, Selectors};
 use crate::api::routing::known_hosts::KnownHosts;
 use crate::api::routing::refusal::{is_grpc, refusal};
-use crate::api::routing::{forwarding, http_endpoints as pages};
 use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
 use crate::member::Outage;
