@@ -184,7 +184,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClust
             let Some(live) = &it.slots[0].live else { return false };
             let committed = |group| it.checkers.safety.committed_index(group);
             // The applier lacks a group that is lent, as to a compaction.
-            live.member.state.held() == 0
+            live.member.state.loans() == 0
                 && groups.iter().all(|group| live.applied(*group) == committed(*group))
         });
         is_applied.map_err(|it| it.detail)?;

@@ -14,7 +14,7 @@ use super::{
 use crate::member::observer;
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
-use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Mono, TaskHandle, TaskKind};
 use quorate_engine::multiraft::output::ApplyJob;

@@ -147,7 +147,7 @@ pub(crate) fn skip_if_alone(io: &Io, config: &BootConfig) -> Result<(), BootErro
     }
 
     // The logs restart at this state, so that no later member builds on a state without the skip.
-    applier.stand_alone(identity.node)?;
+    applier.stand_alone(0, identity.node)?;
     let done = applier.begin_checkpoint()?.run()?;
     applier.finish_checkpoint(&done)?;
     Ok(lost.write(&*io.disk)?)

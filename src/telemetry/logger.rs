@@ -4,7 +4,8 @@
 //! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
 //! messages are rate-limited (`LogThrottle`).
 
-use quorate_engine::apply::defragment::Defragmented;
+use quorate_engine::apply::reports::Compacted;
+use quorate_engine::apply::reports::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::codec::command_batch;
@@ -14,7 +15,6 @@ use quorate_engine::io::{Clock, LogPermit, LogThrottle};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::health::Resource;
-use quorate_engine::workers::apply::Compacted;
 use quorate_kv::codec::command::decode_proposal;
 use quorate_kv::compactor::Progress;
 use quorate_kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};

@@ -3,6 +3,7 @@
 use super::*;
 use quorate::kv::types::auth::AuthCommand;
 use quorate_dst::world::cluster::applier::{apply, checkpoint, round};
+use quorate_engine::workers::apply::Background;
 
 #[test]
 fn a_group_stays_loaded_until_its_compaction_is_finished_and_saved() {
@@ -28,7 +29,10 @@ fn a_compaction_step_runs_outside_the_apply_worker_and_keeps_its_group() {
     apply(&mut worker.applier, Command::Compact(CompactRequest { revision, physical: false }));
     let now_ms = worker.idle_at_ms();
     let mut lent = (0..10).find_map(|_| worker.begin_step(now_ms).unwrap().1).unwrap();
-    assert!(lent.is_compaction() && lent.machine().unwrap().compaction_pending());
+    assert!(
+        matches!(lent.background(), Some(Background::Compaction(_)))
+            && lent.machine().unwrap().compaction_pending()
+    );
     worker.evict(now_ms, |group| group == GROUP);
     lent.run();
     worker.end_step(lent, now_ms).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 use quorate::kv::Effect;
-use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
+use quorate_engine::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep, Background};
 use quorate_engine::workers::store::StoreJob;
 
 const LARGE: GroupId = GroupId(2);
@@ -97,7 +97,10 @@ fn a_defragmentation_goes_on_beside_a_large_deletion() {
     let mut defragmentation_steps = 0;
     while worker(&mut cluster).applier.has_unfinished_command(LARGE) {
         let next = worker(&mut cluster).next(now_ms);
-        defragmentation_steps += u32::from(matches!(next, Some(ApplyWorkerStep::Defragment)));
+        defragmentation_steps += u32::from(matches!(
+            next,
+            Some(ApplyWorkerStep::Background(Background::Defragmentation))
+        ));
         step(&mut cluster);
     }
     assert!(defragmentation_steps >= 3, "{defragmentation_steps} steps");

@@ -14,7 +14,7 @@ pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
 pub(crate) use text::{write_disk_stalls, write_outage, write_verdicts};
 
-use quorate_engine::apply::checkpoint::Causes;
+use quorate_engine::apply::reports::Causes;
 use quorate_engine::core::full_disk::DiskReport;
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::shared::lock;

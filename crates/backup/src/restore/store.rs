@@ -27,8 +27,8 @@
 //! acknowledged writes (see `quorate_engine::boot::force_new_cluster`).
 
 use super::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
-use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
 use quorate_engine::types::Entry;
@@ -475,7 +475,7 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
         ));
     }
     let (policy, cache_bytes) = (CheckpointPolicy::default(), options.cache_bytes as u64);
-    Applier::open(store, path.into(), 0, policy, cache_bytes).map_err(unsound)
+    Applier::open(store, 0, policy, cache_bytes).map_err(unsound)
 }
 
 fn find_wal(

@@ -79,9 +79,9 @@ impl<A: Application> World<A> {
             Effect::Core(Action::SnapshotRefused { .. }) => {
                 self.report.coverage.reached("snapshot-refused");
             }
-            Effect::Core(Action::CheckpointDone { held, .. }) => {
-                self.note(|| format!("{m} finishes a checkpoint: held {held:?}"));
-                self.check_checkpoint(m, held)?;
+            Effect::Core(Action::CheckpointDone { trim_to, .. }) => {
+                self.note(|| format!("{m} finishes a checkpoint: trim_to {trim_to:?}"));
+                self.check_checkpoint(m, trim_to)?;
             }
             _ => {}
         }

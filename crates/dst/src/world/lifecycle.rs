@@ -357,7 +357,7 @@ impl<A: Application> World<A> {
             Some(job) => Some(matches!(job, WalJob::Sync(_))),
             None => log.needs_upkeep().then_some(true),
         };
-        let has_thread = !live.busy[1] && state.held() < live.apply_threads;
+        let has_thread = !live.busy[1] && state.loans() < live.apply_threads;
         let step = if has_thread { state.next(now_ms) } else { None };
         let (state_is_due, is_change) =
             (step.is_some(), matches!(step, Some(ApplyWorkerStep::Job(_))));

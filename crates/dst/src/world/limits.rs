@@ -2,7 +2,7 @@
 
 use crate::plan::Plan;
 use quorate_engine::StateMachine;
-use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::quiescence::QuiescenceConfig;
 use quorate_engine::multiraft::TrimPolicy;

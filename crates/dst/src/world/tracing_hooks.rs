@@ -12,7 +12,7 @@ use crate::kit::trace::{ActiveFault, FinalState, RaftStatus};
 use crate::world::Application;
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::types::GroupId;
-use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, Background};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::WalJob;
 
@@ -145,8 +145,12 @@ impl<A: Application> World<A> {
                     "finish checkpoint".to_owned()
                 }
                 Some(ApplyWorkerStep::Save) => "begin checkpoint".to_owned(),
-                Some(ApplyWorkerStep::Compact(group)) => format!("compact g{group}"),
-                Some(ApplyWorkerStep::Defragment) => "defragment".to_owned(),
+                Some(ApplyWorkerStep::Background(Background::Compaction(group))) => {
+                    format!("compact g{group}")
+                }
+                Some(ApplyWorkerStep::Background(Background::Defragmentation)) => {
+                    "defragment".to_owned()
+                }
                 Some(ApplyWorkerStep::Job(ApplyWorkerJob::Unfold(group))) => {
                     format!("load g{group}")
                 }

@@ -15,7 +15,7 @@ use quorate_engine::core::events::Event as EngineEvent;
 use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::types::health::Resource;
 use quorate_engine::types::{GroupId, LogIndex, StorageError};
-use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, LentJob};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, Background, LentJob};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::{Maintenance, WalJob};
 use quorate_storage::wal::Record;
@@ -274,14 +274,17 @@ impl<A: Application> World<A> {
         self.live(m).member.state.update_pacing(now_ms);
         let step = self.live(m).member.state.next(now_ms);
         let compacted = match step {
-            Some(ApplyWorkerStep::Compact(group)) => Some(group),
+            Some(ApplyWorkerStep::Background(Background::Compaction(group))) => Some(group),
             _ => None,
         };
         let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
         // A request replaces an automatic defragmentation, and waits for checkpoints of its own.
         if matches!(
             step,
-            Some(ApplyWorkerStep::Defragment | ApplyWorkerStep::Job(ApplyWorkerJob::Defragment))
+            Some(
+                ApplyWorkerStep::Background(Background::Defragmentation)
+                    | ApplyWorkerStep::Job(ApplyWorkerJob::Defragment)
+            )
         ) {
             self.live(m).checkpoints_since_defragmenting = 0;
         }
@@ -371,26 +374,25 @@ impl<A: Application> World<A> {
         let dirty_before = live.applier().store().sizes().dirty_bytes;
         job.run();
         let dirtied = live.applier().store().sizes().dirty_bytes.saturating_sub(dirty_before);
-        let is_compaction = job.is_compaction();
-        match live.member.state.take_in(&mut job, now_ms, &mut effects) {
-            Ok(true) => {}
-            Ok(false) => {
+        let is_compaction = matches!(job.background(), Some(Background::Compaction(_)));
+        let ended = match live.member.state.end_step(job, now_ms) {
+            Ok(ended) => ended,
+            Err(error) => {
                 live.drop_views();
-                return self.perform(m, effects).map(|()| Ok(false));
+                return Ok(Err(error));
             }
-            Err(error) => return Ok(Err(error)),
+        };
+        effects.extend(ended.effects);
+        if ended.obsolete.is_some() {
+            live.drop_views();
+            return self.perform(m, effects).map(|()| Ok(false));
         }
-        let ended = live.member.state.end_step(job, now_ms);
 
         // A quarantine drops what the step has dirtied.
         if is_compaction && !live.applier().is_quarantined(group) {
             live.dirtied_by_compaction += dirtied;
         }
         live.drop_views();
-        match ended {
-            Ok(more) => effects.extend(more),
-            Err(error) => return Ok(Err(error)),
-        }
         self.hand_over(m, effects, (before, took_steps), Some(group))
     }
 

@@ -11,7 +11,6 @@ use quorate_raft::types::message::SnapshotMeta;
 use std::sync::Arc;
 
 /// The `state_hash` of a machine whose state is ahead of its applied index. It is never compared.
-#[doc(hidden)]
 pub const UNKNOWN_HASH: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The result of applying one entry, for the request that is waiting for it.
@@ -54,10 +53,10 @@ pub enum Outcome<R> {
     /// leaves every group except the root group. The client gets its reply when the removal is
     /// complete.
     Departing,
-    /// A reply that is held back until the group's background compaction is complete.
+    /// A reply that waits until the group's background compaction is complete.
     AfterCompaction(R),
     /// The request is waiting for a background compaction, so the core must not let it time out.
-    /// The applier holds back the real reply (`AfterCompaction`) until the compaction is complete.
+    /// The applier keeps the real reply (`AfterCompaction`) until the compaction is complete.
     Compacting,
 }
 
@@ -147,7 +146,6 @@ impl<M: StateMachine> BatchBuilder<M> {
 
     /// Counts memory that a command's results take until the batch is published. The batch ends once
     /// they take too much.
-    #[doc(hidden)]
     pub fn hold(&mut self, bytes: usize) {
         self.held_bytes = self.held_bytes.saturating_add(bytes);
     }

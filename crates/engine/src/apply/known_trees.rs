@@ -19,7 +19,6 @@ use std::path::Path;
 pub(crate) const SERVICES_TREE: TreeKind = TreeKind(254);
 
 /// Fails if the store has a tree that is not `known`. Empty trees are not stored.
-#[doc(hidden)]
 pub fn check_stored_trees(known: &[TreeKind], store: &Store) -> Result<(), StorageError> {
     let check = |(group, kind)| check_tree(known, store.path(), group, kind, "the stored state");
     store.trees().into_iter().try_for_each(check)

@@ -1,41 +1,9 @@
-//! Pins and reads snapshots whose key ranges can be combined with those of other replicas
+//! Reads snapshots whose key ranges can be combined with those of other replicas
 //! (`core/repair/range_resync.rs`).
 
-use super::Applier;
 use super::snapshot_steps::Pin;
-use crate::StateMachine;
-use crate::codec::checksum::crc32;
-use crate::extension::ApplyHooks;
 use crate::multiraft::wire::SnapshotItem;
-use crate::repair::RangeOffer;
-use crate::types::{GroupId, StorageError};
-use quorate_raft::probes::probe;
-
-impl<M: StateMachine> Applier<M> {
-    /// Like `pin`, but returns `None` while background work makes the group's trees differ from
-    /// those of other replicas at the same index.
-    pub(crate) fn pin_ranges(
-        &mut self,
-        group: GroupId,
-    ) -> Result<Option<(Pin, RangeOffer)>, StorageError> {
-        let Some(pin) = self.pin(group)? else { return Ok(None) };
-        let machine = &self.state(group).machine;
-        let compaction = M::Extension::compaction(machine);
-        if !M::Extension::HAS_IDENTICAL_TREES || compaction.is_pending() || compaction.is_converting
-        {
-            probe("repair/ranges-withheld-during-compaction");
-            return Ok(None);
-        }
-
-        let state = [machine.state_hash(), M::Extension::data_version(machine).0.into()];
-        let sizes =
-            pin.trees.iter().flat_map(|(kind, view)| [kind.0.into(), view.len(), view.live()]);
-        let summary: Vec<u8> = sizes.chain(state).flat_map(u64::to_le_bytes).collect();
-        let offer =
-            RangeOffer { group, meta: pin.meta.clone(), id: pin.id, digest: crc32(&summary) };
-        Ok(Some((pin, offer)))
-    }
-}
+use crate::types::StorageError;
 
 /// Reads about `bytes_max` of items, skipping the snapshot's first `position` items. Also returns
 /// whether they are the last. A damaged page ends the chunk, and is an error only if it holds the

@@ -1,20 +1,14 @@
-//! The applier's side of state that is kept outside the trees.
+//! Reads the state that a machine keeps outside its trees.
 //!
 //! In a snapshot such state follows the trees as items of the kind `RECORDS`, keyed by their
 //! position. Unlike a tree, it can be read only once and in order. A large record takes several items, of
 //! which only the last is `live`.
 
-use super::meta::GroupMeta;
-use super::{Applier, GroupState};
-use crate::StateMachine;
-use crate::extension::ApplyHooks;
 use crate::extension::opener::{RecordSource, TransferError};
 use crate::multiraft::wire::SnapshotItem;
-use crate::types::LogIndex;
-use crate::types::{GroupId, StorageError};
+use crate::types::StorageError;
 use bytes::Bytes;
 use quorate_raft::buggify;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
@@ -154,63 +148,4 @@ pub(super) fn oversized(bytes: usize) -> StorageError {
         "a record of the snapshot has {bytes} bytes, but the limit is 1 GiB, or 16 MiB before cluster \
          version 4"
     ))
-}
-
-impl<M: StateMachine> GroupState<M> {
-    /// Returns whether the state outside the trees includes entries that are still to be replayed.
-    pub(super) fn is_ahead(&self) -> bool {
-        M::Extension::stored_index(&self.machine) > self.meta.applied
-    }
-}
-
-impl<M: StateMachine> Applier<M> {
-    /// Returns the last entry that a loaded group's state outside the trees had when it was opened.
-    pub(crate) fn stored_index(&self, group: GroupId) -> LogIndex {
-        self.machine(group).map_or(LogIndex::ZERO, M::Extension::stored_index)
-    }
-
-    pub(crate) fn needs_clean_up(&self) -> bool {
-        self.opener.needs_clean_up()
-    }
-
-    /// Lets the opener delete the state that neither a replica nor a checkpoint refers to. Of the loaded
-    /// groups, only the `visited` are considered.
-    pub(super) fn delete_unused_records(
-        &self,
-        visited: &BTreeSet<GroupId>,
-    ) -> Result<(), StorageError> {
-        let groups = &self.groups;
-        let quarantined = |group| self.is_quarantined(group);
-        self.opener.retain(&|group| {
-            if groups.contains_key(&group) && !visited.contains(&group) {
-                return None;
-            }
-            let (newest, older) = self.store.metas_of(group);
-            let stored = newest.into_iter().chain(older);
-            let stored = stored.map(|stored| GroupMeta::decode(&stored, &self.path).ok());
-            let loaded = groups.get(&group).map(|state| Some(state.meta.clone()));
-            let installed = stored.chain(loaded).map(|meta| Some(meta?.installed.0));
-            let opened = self.opened_snapshots.get(&group).map(|(index, _)| Some(*index));
-            installed.chain(opened).collect::<Option<_>>().filter(|_| !quarantined(group))
-        })
-    }
-
-    /// Fails if the group's state includes entries after `last`, where its log ends. Other entries could
-    /// get their indexes, and would then be skipped.
-    pub(crate) fn check_not_ahead(
-        &self,
-        group: GroupId,
-        last: LogIndex,
-    ) -> Result<(), StorageError> {
-        let stored = self.stored_index(group);
-        if stored <= last {
-            return Ok(());
-        }
-        Err(StorageError::application(format!(
-            "the store of group {:?} is ahead of the log: it reports index {stored}, but the log ends at \
-             {last}. Its files come from another replica, or the WAL is an older copy. Put the original \
-             files back, or replace this member",
-            self.root.catalogue.name_of(group)
-        )))
-    }
 }

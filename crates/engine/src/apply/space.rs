@@ -1,4 +1,4 @@
-//! The applier on a disk that is nearly full: a checkpoint begins only once its space is reserved.
+//! Accounts for the disk space. A checkpoint begins only once its space is reserved.
 //!
 //! If the disk lacks the space, the applier tries these in turn:
 //!
@@ -9,29 +9,32 @@
 //!    keeps them. Compaction can make the checkpoint small enough to fit. Meanwhile the core stops
 //!    accepting entries that add data (`core::disk_space`).
 
-use super::Applier;
-pub use super::policy::SpacePolicy;
-pub use super::reports::StoreSpace;
-use crate::StateMachine;
-use crate::extension::ApplyHooks;
-use crate::types::{GroupId, StorageError};
-use quorate_storage::btree::CheckpointJob;
+use super::policy::SpacePolicy;
+use super::reports::StoreSpace;
+use crate::types::GroupId;
+use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
 /// `StoreSpace::reserved_bytes` is rounded down to a multiple of this, so that it rarely changes.
 const RESERVED_STEP_BYTES: u64 = 256 << 10;
+/// Number of applied bytes after which the free disk space is measured again.
+const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    pub policy: SpacePolicy,
+    policy: SpacePolicy,
     pub reserve_file_bytes: u64,
+    /// What was available to the store when it was last measured, and what has been applied since.
+    free_bytes: u64,
+    unmeasured_bytes: u64,
+    /// What the last attempt to begin a checkpoint has lacked.
     missing_bytes: u64,
     /// Whether even an empty checkpoint did not fit. The next ordinary one tries again.
     lacks_meta_page: bool,
     /// Whether an empty checkpoint should run to free disk space. An empty checkpoint writes only a
     /// meta page, yet it replaces the older of the store's two checkpoints. That releases the pages
     /// and WAL entries that only the older one needed.
-    pub wants_release: bool,
+    wants_release: bool,
     /// For each group, the bytes of disk space that its extension wants kept free
     /// (`ApplyHooks::reserved_bytes`). Groups that are evicted from memory are included, and groups
     /// that want 0 bytes are omitted.
@@ -40,6 +43,10 @@ pub(super) struct Space {
 }
 
 impl Space {
+    pub fn new(reserve_file_bytes: u64) -> Space {
+        Space { reserve_file_bytes, free_bytes: u64::MAX, ..Space::default() }
+    }
+
     pub fn set_reserved_bytes(&mut self, group: GroupId, bytes: u64) {
         let before = match bytes {
             0 => self.reserved.remove(&group),
@@ -47,148 +54,125 @@ impl Space {
         };
         self.reserved_bytes = self.reserved_bytes - before.unwrap_or(0) + bytes;
     }
-}
 
-/// The result of an attempt to begin a checkpoint.
-#[derive(Debug)]
-pub enum CheckpointAttempt {
-    /// The requested checkpoint has begun. Run the contained job to write it to disk.
-    Begun(CheckpointJob),
-    /// An empty checkpoint, which writes only a meta page, has begun instead of the requested one.
-    /// It releases the pages of the store's older checkpoint, or records a new store format.
-    Releasing(CheckpointJob),
-    /// No checkpoint has begun, because the disk lacks the space for it or the root group has just
-    /// been quarantined. Try again later.
-    HeldBack,
-}
-
-impl<M: StateMachine> Applier<M> {
-    /// Returns the store's disk space needs, for the core.
-    pub fn space(&self) -> StoreSpace {
-        let reserved_bytes = self.space.reserved_bytes / RESERVED_STEP_BYTES * RESERVED_STEP_BYTES;
-        StoreSpace { reserved_bytes, missing_bytes: self.space.missing_bytes }
+    /// Returns what the core must know.
+    pub fn needs(&self) -> StoreSpace {
+        let reserved_bytes = self.reserved_bytes / RESERVED_STEP_BYTES * RESERVED_STEP_BYTES;
+        StoreSpace { reserved_bytes, missing_bytes: self.missing_bytes }
     }
 
-    /// Measures a loaded group after something other than an entry has changed it. Returns its size if that
-    /// has changed. The steps of a large command do not count until its batch reports them.
-    pub(crate) fn measure_group(&mut self, group: GroupId) -> Option<u64> {
-        let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none())?;
-        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
-
-        let used_bytes = M::bytes_in_trees(&mut state.machine);
-        (std::mem::replace(&mut state.used_bytes, used_bytes) != used_bytes).then_some(used_bytes)
+    /// If space has just become short, an empty checkpoint becomes due.
+    pub fn set_policy(&mut self, policy: SpacePolicy) {
+        self.wants_release = policy.is_short && (self.wants_release || !self.policy.is_short);
+        self.policy = policy;
     }
 
-    /// Returns the present size of a loaded group's trees, for the simulator to check.
-    #[cfg(any(test, feature = "inside"))]
-    pub fn bytes_in_trees(&mut self, group: GroupId) -> Option<u64> {
-        Some(M::bytes_in_trees(&mut self.groups.get_mut(&group)?.machine))
+    /// Returns whether the core has reported low disk space.
+    pub fn is_disk_short(&self) -> bool {
+        self.policy.is_short
     }
 
-    /// Updates the disk space settings. If the new settings say that space has become short, this
-    /// schedules an empty checkpoint, which frees the pages of the store's older checkpoint.
-    pub fn set_space_policy(&mut self, policy: SpacePolicy) {
-        self.space.wants_release =
-            policy.is_short && (self.space.wants_release || !self.space.policy.is_short);
-        self.space.policy = policy;
-    }
-
-    /// Returns whether the last attempt to begin a checkpoint lacked disk space.
     pub fn is_checkpoint_postponed(&self) -> bool {
-        self.space.missing_bytes > 0
+        self.missing_bytes > 0
     }
 
-    /// Returns whether the core has reported low disk space, or a checkpoint is held back.
-    pub fn is_short_of_space(&self) -> bool {
-        self.space.policy.is_short || self.is_checkpoint_postponed()
+    pub fn is_short(&self) -> bool {
+        self.is_disk_short() || self.is_checkpoint_postponed()
     }
 
-    /// Returns whether an empty checkpoint (only a meta page) should begin, to free space or to
-    /// raise the store format.
-    pub fn is_empty_checkpoint_due(&self) -> bool {
-        (self.space.wants_release || self.store.is_raising_format())
-            && self.running.is_none()
-            && !self.space.lacks_meta_page
+    pub fn wants_release(&self) -> bool {
+        self.wants_release
     }
 
-    /// Begins an empty checkpoint if the disk has space for it.
-    pub(crate) fn try_begin_empty_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
-        let mut missing = self.store.reserve_meta_pages();
-        if self.take_from_reserve_file(missing)? {
-            missing = self.store.reserve_meta_pages();
+    pub fn lacks_meta_page(&self) -> bool {
+        self.lacks_meta_page
+    }
+
+    pub fn free_bytes(&self) -> u64 {
+        self.free_bytes
+    }
+
+    pub fn count_applied(&mut self, bytes: u64) {
+        self.unmeasured_bytes += bytes;
+    }
+
+    pub fn is_measurement_due(&self) -> bool {
+        self.unmeasured_bytes >= buggify::limit("free-space-check", MEASURE_EVERY_BYTES, 4 << 10)
+    }
+
+    /// Records the space that is free on the disk and inside the store file.
+    pub fn measured(&mut self, free_bytes: u64) {
+        self.free_bytes = free_bytes.saturating_add(self.reserve_file_bytes);
+        self.unmeasured_bytes = 0;
+    }
+
+    /// Records what an attempt to reserve the meta pages has lacked, if anything.
+    pub fn tried_empty_checkpoint(&mut self, missing_bytes: u64) {
+        self.lacks_meta_page = missing_bytes > 0;
+        self.missing_bytes = self.missing_bytes.max(missing_bytes);
+    }
+
+    pub fn began_empty_checkpoint(&mut self) {
+        self.wants_release = false;
+    }
+
+    /// Records what an attempt to reserve a whole checkpoint has lacked, if anything.
+    pub fn tried_checkpoint(&mut self, missing_bytes: u64) {
+        if missing_bytes == 0 {
+            self.wants_release = self.is_short();
+            self.missing_bytes = 0;
+        } else {
+            // The reserve file can supply a part. Only the rest has to be freed elsewhere on the disk.
+            self.missing_bytes = missing_bytes.saturating_sub(self.reserve_file_bytes).max(1);
         }
-        self.space.lacks_meta_page = missing > 0;
-        if missing > 0 {
-            self.space.missing_bytes = self.space.missing_bytes.max(missing);
-            self.checkpoint_wanted = true;
-            return Ok(CheckpointAttempt::HeldBack);
-        }
-        Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()))
     }
 
-    /// Frees `missing` bytes by shrinking the reserve file. Returns false if it does not have them.
-    fn take_from_reserve_file(&mut self, missing: u64) -> Result<bool, StorageError> {
-        let reserve = self.space.reserve_file_bytes;
-        if !(1..=reserve).contains(&missing) {
-            return Ok(false);
+    /// Returns the length to which the reserve file must shrink to free `missing_bytes`, if it has them.
+    pub fn shrunk_reserve_file(&self, missing_bytes: u64) -> Option<u64> {
+        let reserve = self.reserve_file_bytes;
+        if !(1..=reserve).contains(&missing_bytes) {
+            return None;
         }
+
         // Free a little extra, because the file system needs blocks for its own metadata.
-        let left = (reserve - missing).saturating_sub(reserve / 64);
-        self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
-        Ok(true)
+        Some((reserve - missing_bytes).saturating_sub(reserve / 64))
     }
 
-    /// Begins a checkpoint if the disk has space for it.
-    pub fn try_begin_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
-        if self.store.is_raising_format() || self.space.lacks_meta_page {
-            return self.try_begin_empty_checkpoint();
-        }
+    /// Returns the reserve file's full length, if it should get that now. It grows only if at least half of
+    /// `SpacePolicy::reserve_bytes` stays free on the disk, and shrinks if the core has lowered that.
+    pub fn refilled_reserve_file(&self, disk_has: impl FnOnce(u64) -> bool) -> Option<u64> {
+        let reserve = self.policy.reserve_bytes;
+        let full = reserve / 4;
 
-        let is_short = self.is_short_of_space();
-        if is_short {
-            self.groups.values().for_each(|state| M::Extension::release_views(&state.machine));
-        }
-        let trees = self.checkpoint_trees()?;
-        if self.is_frozen() {
-            return Ok(CheckpointAttempt::HeldBack);
-        }
+        let lacking = full.saturating_sub(self.reserve_file_bytes);
+        let is_too_large = reserve > 0 && self.reserve_file_bytes > full;
+        (is_too_large || lacking > 0 && disk_has(lacking + reserve / 2)).then_some(full)
+    }
+}
 
-        let groups = self.scope.changed.len();
-        let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
-        if missing > 0 && self.store.reusable().releasable_bytes > 0 {
-            self.checkpoint_wanted = true;
-            return self.try_begin_empty_checkpoint();
-        }
-        if self.take_from_reserve_file(missing)? {
-            missing = self.store.reserve_checkpoint(&trees, groups, true)?;
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-        self.measure_disk();
-        if missing > 0 {
-            // The reserve file can supply part of the missing space, so report only the rest, which
-            // has to be freed elsewhere on the disk.
-            self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
-            self.checkpoint_wanted = true;
-            return Ok(CheckpointAttempt::HeldBack);
-        }
+    #[test]
+    fn a_checkpoint_that_fits_after_a_postponement_is_followed_by_an_empty_one() {
+        let mut space = Space::new(100);
+        space.tried_checkpoint(250);
+        assert_eq!(space.needs().missing_bytes, 150);
+        assert!(space.is_short() && !space.wants_release());
 
-        self.space.missing_bytes = 0;
-        self.space.wants_release = is_short;
-        Ok(CheckpointAttempt::Begun(self.begin_checkpoint_with(trees)))
+        space.tried_checkpoint(0);
+        assert!(!space.is_short() && space.wants_release());
     }
 
-    /// Grows the reserve file back to its full size, provided that at least half of `reserve_bytes`
-    /// stays free on the disk. Shrinks it if the core has lowered `reserve_bytes`.
-    pub fn refill_reserve_file(&mut self) -> Result<(), StorageError> {
-        let reserve = self.space.policy.reserve_bytes;
-        let lacking = (reserve / 4).saturating_sub(self.space.reserve_file_bytes);
-        let is_too_large = reserve > 0 && self.space.reserve_file_bytes > reserve / 4;
-        if is_too_large
-            || lacking > 0
-                && self.store.free_bytes().is_ok_and(|free| free >= lacking + reserve / 2)
-        {
-            self.space.reserve_file_bytes = self.store.resize_reserve_file(reserve / 4)?;
-        }
-        Ok(())
+    #[test]
+    fn the_reserve_file_gives_only_what_it_has_and_grows_only_with_room_to_spare() {
+        let mut space = Space::new(640);
+        space.set_policy(SpacePolicy { reserve_bytes: 4_000, is_short: false });
+
+        let shrunk = [0, 100, 641].map(|missing| space.shrunk_reserve_file(missing));
+        assert_eq!(shrunk, [None, Some(530), None]);
+        assert_eq!(space.refilled_reserve_file(|bytes| bytes <= 2_359), None);
+        assert_eq!(space.refilled_reserve_file(|bytes| bytes <= 2_360), Some(1_000));
     }
 }

@@ -103,7 +103,7 @@ fn catch_up<M: StateMachine>(
     let is_lost = |entry: &&DamagedEntry| entry.group == group && entry.was_synced;
     let applied = member.state.applier.meta(group).map_or(end, |meta| meta.applied);
     if let Some(lost) = damaged.iter().filter(is_lost).find(|entry| entry.index > applied)
-        && member.state.applier.may_fail_alone(group)
+        && member.state.applier.quarantines.may_fail_alone(group)
     {
         let cause = format!("its log entry {} in {} is damaged", lost.index, lost.path.display());
         return Ok(member.state.applier.fail_offline(group, cause)?);
@@ -178,7 +178,7 @@ pub(crate) fn stand_alone_after<M: StateMachine>(
     // `caught_up` may have applied membership changes from the log. They have no lasting effect,
     // because `Applier::stand_alone` below replaces the membership.
     report_dropped_groups(&member.state.applier, on_dropped);
-    let starts = member.state.applier.stand_alone_after(gap, node)?;
+    let starts = member.state.applier.stand_alone(gap, node)?;
     restart_logs(&mut member, starts)?;
 
     let failed = member.state.applier.quarantine_causes();

@@ -33,9 +33,9 @@ pub(crate) mod state_dir;
 pub use error::BootError;
 
 use crate::StateMachine;
-use crate::apply::checkpoint::CheckpointPolicy;
 use crate::apply::flushed_trees;
 use crate::apply::meta::GroupMeta;
+use crate::apply::policy::CheckpointPolicy;
 use crate::cluster::catalogue::{Catalogue, unnamed};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::core::config::CoreConfig;

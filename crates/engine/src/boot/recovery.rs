@@ -191,7 +191,6 @@ impl Recovery {
         let opener = M::Extension::opener(&config.extension, &disk, &config.data_dir)?;
         let mut applier = Applier::open_with(
             store.clone(),
-            path,
             opener.clone(),
             config.core.origin,
             config.checkpoint,
@@ -209,7 +208,7 @@ impl Recovery {
             if let Some(cause) = left_out.get(&group) {
                 applier.leave_out(group, cause)?;
             }
-            let state = applier.boot_batch_or_placeholder(group)?;
+            let state = applier.boot_batch(group)?;
             // What an application's own store has applied is committed too. The group has no snapshot
             // before it has replayed that far, and its quorum may need one.
             boot.hard.commit = boot.hard.commit.max(applier.stored_index(group));

@@ -1,5 +1,5 @@
 //! Offline defragmentation: rewrites a stopped member's store without its free pages.
-//! A running member defragments incrementally instead (`apply::defragment`).
+//! A running member defragments incrementally instead (`apply::defragmentation`).
 
 use super::BootError;
 use crate::cluster::state::ROOT_TREE;

@@ -164,11 +164,11 @@ pub enum Action<M: StateMachine> {
         /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable. The store keeps its last two checkpoints. `held` lists groups as
-    /// `CheckpointOutcome::held` does, each with the highest log index that both checkpoints cover.
+    /// A checkpoint is durable. The store keeps its last two checkpoints. `trim_to` lists groups as
+    /// `CheckpointOutcome::trim_to` does, each with the highest log index that both checkpoints cover.
     CheckpointDone {
         /// The index up to which each group's Raft log may be trimmed.
-        held: Vec<(GroupId, LogIndex)>,
+        trim_to: Vec<(GroupId, LogIndex)>,
     },
     /// This member has prepared for a cluster version: its data directory now durably records that
     /// version, so a release that lacks it refuses to start.

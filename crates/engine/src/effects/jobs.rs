@@ -1,7 +1,7 @@
 //! The jobs that the core and the workers queue for each worker.
 
+use crate::apply::PinnedState;
 use crate::apply::WalNews;
-use crate::apply::pins::PinnedState;
 use crate::apply::policy::SpacePolicy;
 use crate::apply::records::RecordStream;
 use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};

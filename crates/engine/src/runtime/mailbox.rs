@@ -27,6 +27,16 @@ pub struct Mailbox<T> {
     small_batches: AtomicU32,
 }
 
+/// The right to consume a mailbox's items. Drop it before blocking, which wakes another thread if there are any.
+#[must_use]
+pub(crate) struct Claim<'a, T>(&'a Mailbox<T>);
+
+impl<T> Drop for Claim<'_, T> {
+    fn drop(&mut self) {
+        self.0.change(|queue| queue.is_claimed = false);
+    }
+}
+
 struct Queue<T> {
     items: Vec<T>,
     is_claimed: bool,
@@ -75,14 +85,10 @@ impl<T> Mailbox<T> {
         })
     }
 
-    /// Makes the caller the consumer, unless another thread is. It must `release` before it blocks.
-    pub(crate) fn claim(&self) -> bool {
-        !std::mem::replace(&mut self.lock().is_claimed, true)
-    }
-
-    /// Ends a claim, and wakes another thread if there are items.
-    pub(crate) fn release(&self) {
-        self.change(|queue| queue.is_claimed = false);
+    /// Makes the caller the consumer, unless another thread is.
+    pub(crate) fn claim(&self) -> Option<Claim<'_, T>> {
+        let was_claimed = std::mem::replace(&mut self.lock().is_claimed, true);
+        (!was_claimed).then(|| Claim(self))
     }
 
     /// Changes the queue, and wakes a thread if it has come to need one.
@@ -178,12 +184,13 @@ mod tests {
         let mut cx = Context::from_waker(&waker);
         let mut filled = pin!(mailbox.filled());
 
-        assert!(mailbox.claim() && !mailbox.claim());
+        let claim = mailbox.claim();
+        assert!(claim.is_some() && mailbox.claim().is_none());
         mailbox.send(1);
         assert!(filled.as_mut().poll(&mut cx).is_pending());
         assert_eq!(wakeups.0.load(Relaxed), 0);
 
-        mailbox.release();
+        drop(claim);
         assert_eq!(wakeups.0.load(Relaxed), 1);
         assert!(filled.poll(&mut cx).is_ready());
     }

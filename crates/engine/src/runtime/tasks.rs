@@ -57,6 +57,9 @@ const PACING_MAX: Duration = Duration::from_secs(5);
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
 /// Each group's last log index, recorded by the last core task that exits.
+/// The right to step the core.
+type CoreClaim<'a, F> = super::mailbox::Claim<'a, Action<<F as Frontend>::Machine>>;
+
 type LogEnds = Arc<Mutex<Vec<(GroupId, LogIndex)>>>;
 
 /// The tasks of a running member.

@@ -4,8 +4,8 @@ use super::*;
 use quorate_dst::world::cluster::applier::{
     apply, checkpoint, damage, evict, finish, next_entry, round,
 };
+use quorate_engine::apply::CheckpointAttempt;
 use quorate_engine::apply::snapshots::{InstallReady, SnapshotServer};
-use quorate_engine::apply::space::CheckpointAttempt;
 use quorate_engine::boot::boot;
 use quorate_engine::codec::raft::encode_conf_change;
 use quorate_engine::core::effect::Effect;
@@ -92,7 +92,7 @@ fn checkpoint_on_a_full_disk(bytes: usize) -> (Cluster, NodeId, bool) {
             finish(applier, job);
             true
         }
-        CheckpointAttempt::HeldBack => false,
+        CheckpointAttempt::Postponed => false,
         CheckpointAttempt::Releasing(_) => panic!("there are no pages to release"),
     };
     (cluster, id, has_run)

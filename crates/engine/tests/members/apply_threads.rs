@@ -21,7 +21,7 @@ fn with_threads(test: impl FnOnce(&mut Threads)) {
     cluster.run(10_000);
     let now_ms = cluster.member(id).state.idle_at_ms() - 500;
     let worker = &mut cluster.member_mut(id).state;
-    assert!(worker.next(now_ms).is_none() && worker.held() == 0);
+    assert!(worker.next(now_ms).is_none() && worker.loans() == 0);
     let last = |group| {
         let meta = worker.applier.meta(group).unwrap();
         (

@@ -1,7 +1,7 @@
 //! Background work while one checkpoint follows another, or while only readers keep the apply worker busy.
 
 use super::*;
-use quorate_engine::workers::apply::ApplyWorkerStep;
+use quorate_engine::workers::apply::{ApplyWorkerStep, Background};
 
 /// Lets each sync of the member's disk take up to 100 ms.
 fn slow_down(cluster: &mut Cluster) {
@@ -90,5 +90,8 @@ fn readers_do_not_put_off_the_housekeeping() {
     while worker.next(due_ms - 1).is_some() {
         worker.step(due_ms - 1).unwrap();
     }
-    assert!(matches!(worker.next(due_ms), Some(ApplyWorkerStep::Idle)));
+    assert!(matches!(
+        worker.next(due_ms),
+        Some(ApplyWorkerStep::Background(Background::Housekeeping))
+    ));
 }

@@ -3,7 +3,7 @@
 use super::*;
 use quorate_dst::world::cluster::applier::next_entry;
 use quorate_engine::StateMachine;
-use quorate_engine::apply::space::SpacePolicy;
+use quorate_engine::apply::policy::SpacePolicy;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::workers::apply::ApplyWorker;
 use quorate_engine::workers::store::StoreJob;
@@ -49,8 +49,8 @@ impl Member<'_> {
                         self.worker.add(ApplyWorkerJob::Saved(Box::new(job.run().unwrap())))
                     }
                     Effect::View { group, view, .. } => _ = self.views.insert(group, view),
-                    Effect::Core(Action::CheckpointDone { held }) => {
-                        return held.into_iter().collect();
+                    Effect::Core(Action::CheckpointDone { trim_to }) => {
+                        return trim_to.into_iter().collect();
                     }
                     _ => {}
                 }
@@ -64,9 +64,9 @@ fn small_checkpoints_visit_the_idle_groups_in_turn() {
     with_member(|it| {
         let mut visited = BTreeMap::new();
         for _ in 0..GROUPS / 16 {
-            let held = it.put(1);
-            assert!(held.len() < GROUPS / 5, "{} groups were visited", held.len());
-            visited.extend(held);
+            let trim_to = it.put(1);
+            assert!(trim_to.len() < GROUPS / 5, "{} groups were visited", trim_to.len());
+            visited.extend(trim_to);
         }
         assert_eq!(visited.len(), GROUPS);
     });

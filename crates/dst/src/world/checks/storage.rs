@@ -1,7 +1,7 @@
 //! Checks the resource usage of a member's WAL and store, and the guarantees between the two.
 //!
 //! Three resources must stay within the product's own limits, plus slack for work in progress: the
-//! WAL's size (`wal::copy_forward`), B-tree nodes in memory (`apply::checkpoint`) and open files.
+//! WAL's size (`wal::copy_forward`), B-tree nodes in memory (`apply::checkpoints`) and open files.
 //!
 //! The store keeps its last two checkpoints, each with its own meta page. The WAL must keep every
 //! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,

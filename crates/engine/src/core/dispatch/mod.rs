@@ -220,7 +220,7 @@ impl<M: StateMachine> Core<M> {
             Action::CheckpointAwaitsWal => {
                 self.early_apply.on_checkpoint_begun(&self.facts, &mut self.decisions)
             }
-            Action::CheckpointDone { held } => self.on_checkpoint(held),
+            Action::CheckpointDone { trim_to } => self.on_checkpoint(trim_to),
             Action::VersionPrepared { version } => {
                 self.upgrade.on_prepared(&self.facts, version, &mut self.decisions);
                 self.propose_version();

@@ -1,7 +1,7 @@
 //! Asks `DiskSpace` what fits, and frees space: trims and drops logs, and defragments the store.
 
 use crate::StateMachine;
-use crate::apply::checkpoint::root_held;
+use crate::apply::root_trim_index;
 use crate::codec::{Reader, command_batch};
 use crate::core::Core;
 use crate::core::action::{AnswerOf, Token};
@@ -170,14 +170,14 @@ impl<M: StateMachine> Core<M> {
         self.extension.check_command(Reader::new(proposal)).is_some_and(|it| it.growth > 0)
     }
 
-    /// Handles a durable checkpoint. `held` has, for each group, the highest index that both of the
+    /// Handles a durable checkpoint. `trim_to` has, for each group, the highest index that both of the
     /// store's checkpoints cover.
-    pub(super) fn on_checkpoint(&mut self, held: Vec<(GroupId, LogIndex)>) {
-        self.moves.drop_departed_logs(&self.facts, root_held(&held), &mut self.decisions);
-        self.lifecycle.drop_logs(&held, &mut self.decisions);
+    pub(super) fn on_checkpoint(&mut self, trim_to: Vec<(GroupId, LogIndex)>) {
+        self.moves.drop_departed_logs(&self.facts, root_trim_index(&trim_to), &mut self.decisions);
+        self.lifecycle.drop_logs(&trim_to, &mut self.decisions);
         self.carry_out();
 
-        self.trim(held);
+        self.trim(trim_to);
         if self.is_disk_short() {
             self.trim_again();
         }
@@ -187,8 +187,8 @@ impl<M: StateMachine> Core<M> {
         !self.disk.has_spare(&self.facts, self.proposals.pending_bytes())
     }
 
-    pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
-        for (group, held) in held {
+    pub(super) fn trim(&mut self, trim_to: Vec<(GroupId, LogIndex)>) {
+        for (group, index) in trim_to {
             let Some(entry) = self.groups.get(&group) else { continue };
             let circumstances = Circumstances {
                 is_short: self.is_disk_short(),
@@ -197,15 +197,15 @@ impl<M: StateMachine> Core<M> {
                     .is_quiesced_everywhere(&self.facts, &entry.state),
                 damaged_since_ms: self.repair.store.damaged_since_ms(group),
             };
-            self.trimmer.trim(&self.facts, &entry.state, held, circumstances, &mut self.decisions);
+            self.trimmer.trim(&self.facts, &entry.state, index, circumstances, &mut self.decisions);
             self.carry_out();
         }
     }
 
     /// Retries trimming the logs that kept entries for slow followers.
     pub(super) fn trim_again(&mut self) {
-        let held = self.trimmer.take_untrimmed();
-        self.trim(held);
+        let trim_to = self.trimmer.take_untrimmed();
+        self.trim(trim_to);
     }
 
     /// Starts a defragmentation unless one is running. The request is answered when it finishes.

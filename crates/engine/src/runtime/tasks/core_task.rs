@@ -19,7 +19,7 @@ mod driver;
 mod wal_jobs;
 
 use super::apply_threads::InlineApply;
-use super::{LogEnds, Router};
+use super::{CoreClaim, LogEnds, Router};
 use crate::core::Core;
 use crate::io::readers::{Reader, Readers};
 use crate::io::{Mono, TaskHandle, TaskKind, biased_select, until};
@@ -115,58 +115,58 @@ impl<F: Frontend> CoreThreads<F> {
 
     async fn run_loop(&self, mut reader: Option<Reader>) -> Result<(), StorageError> {
         let shared = &self.router.shared;
-        let mut has_claim = shared.core.claim();
+        let mut claim = shared.core.claim();
 
         while !shared.is_stopping() {
-            if has_claim {
-                has_claim = self.take_turn().await?;
-            } else {
-                self.wait_for_input(&mut reader).await;
-                has_claim = shared.core.claim();
-            }
+            claim = match claim {
+                Some(claim) => self.take_turn(claim).await?,
+                None => {
+                    self.wait_for_input(&mut reader).await;
+                    shared.core.claim()
+                }
+            };
 
             // With the claim, the messages wake no other thread.
             if let Some(reader) = &mut reader {
-                reader.read(has_claim);
+                reader.read(claim.is_some());
             }
         }
         Ok(())
     }
 
-    /// Runs one iteration of the core, and the work that results. Returns whether this thread has the claim
-    /// for another.
-    async fn take_turn(&self) -> Result<bool, StorageError> {
-        let mailbox = &self.router.shared.core;
-        let mut has_claim = true;
+    /// Runs one iteration of the core, and the work that results. Returns the claim for another, if this thread
+    /// has that.
+    async fn take_turn<'a>(
+        &'a self,
+        claim: CoreClaim<'a, F>,
+    ) -> Result<Option<CoreClaim<'a, F>>, StorageError> {
+        let claim = self.iterate(claim);
 
-        let applies = lock(&self.driver).iterate(self);
-        if let Some(job) = self.apply.take_or_queue(applies) {
-            mailbox.release();
-            has_claim = false;
-            job.run(|| has_claim = mailbox.claim());
-
-            // The job's report would otherwise wake another thread while this one writes the WAL.
-            if has_claim {
-                let applies = lock(&self.driver).iterate(self);
-                self.apply.queue(applies);
-            }
-        }
-
-        if let Some(wal) = self.wal.borrow() {
-            if has_claim {
-                mailbox.release();
-            }
+        if let Some(wal) = self.wal.lend() {
+            drop(claim);
 
             // No other thread knows their deadline.
             self.release_notices(NEVER);
             return self.wal.run(wal, &self.router).await;
         }
 
-        if has_claim && mailbox.is_empty() {
-            mailbox.release();
-            return Ok(false);
+        if claim.is_some() && self.router.shared.core.is_empty() {
+            return Ok(None);
         }
-        Ok(has_claim)
+        Ok(claim)
+    }
+
+    /// Steps the core, and applies a lone command. Another thread may take the claim meanwhile.
+    fn iterate<'a>(&'a self, claim: CoreClaim<'a, F>) -> Option<CoreClaim<'a, F>> {
+        let applies = lock(&self.driver).iterate(self);
+        let Some(job) = self.apply.take_or_queue(applies) else { return Some(claim) };
+        drop(claim);
+        let claim = job.run()?;
+
+        // The job's report would otherwise wake another thread while this one writes the WAL.
+        let applies = lock(&self.driver).iterate(self);
+        self.apply.queue(applies);
+        Some(claim)
     }
 
     /// Sends the commit notices whose deadline is at most `by`.

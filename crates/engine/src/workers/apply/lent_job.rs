@@ -1,17 +1,15 @@
-//! The part of a step that runs without the apply worker's lock (see `sharing`).
+//! The part of a step that runs without the apply worker's lock (see `step`).
 
+use super::background::{Background, LentStep};
 use crate::StateMachine;
-use crate::apply::compaction::CompactionStep;
-use crate::apply::defragment::Relocation;
-use crate::apply::eviction::Load;
-use crate::apply::loan::Loan;
-use crate::apply::pins::{Parts, PinnedState};
+use crate::apply::PinnedState;
+use crate::apply::checkpoints::Saving;
+use crate::apply::loan::{BatchLoan, Load, Loan, PinnedParts};
 use crate::multiraft::output::ApplyJob;
 use crate::types::callback::Callback;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 
 /// Work on one group, together with all that it needs.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct LentJob<M: StateMachine> {
     /// Boxed, because it is large and moved often.
@@ -30,12 +28,27 @@ pub(super) enum Recipient {
 #[derive(Debug)]
 pub(super) enum Work<M: StateMachine> {
     // At most `count` of the job's entries are applied.
-    Entries { loan: Loan<M>, job: ApplyJob, count: usize, ends_time_slice: bool },
-    Compaction { loan: Loan<M>, step: CompactionStep, budget: usize, part_max: usize },
-    Relocation { loan: Loan<M>, step: Relocation },
-    Flush { loan: Loan<M>, result: Result<(), StorageError> },
-    Sync { loan: Loan<M>, result: Result<(), StorageError> },
-    Pin { loan: Loan<M>, recipient: Option<Recipient>, parts: Option<Result<Parts, StorageError>> },
+    Entries {
+        loan: BatchLoan<M>,
+        job: ApplyJob,
+        count: usize,
+        ends_time_slice: bool,
+    },
+    Background {
+        loan: Loan<M>,
+        kind: Background,
+        step: Box<dyn LentStep<M>>,
+    },
+    Save {
+        loan: Loan<M>,
+        saving: Saving,
+        result: Result<(), StorageError>,
+    },
+    Pin {
+        loan: Loan<M>,
+        recipient: Option<Recipient>,
+        parts: Option<Result<PinnedParts, StorageError>>,
+    },
     Load(Box<Load<M>>),
 }
 
@@ -43,12 +56,10 @@ impl<M: StateMachine> Work<M> {
     /// Returns the group's state, or else what will open it.
     fn loan(&self) -> Result<&Loan<M>, &Load<M>> {
         match self {
-            Work::Entries { loan, .. }
-            | Work::Compaction { loan, .. }
-            | Work::Flush { loan, .. }
-            | Work::Sync { loan, .. }
-            | Work::Pin { loan, .. }
-            | Work::Relocation { loan, .. } => Ok(loan),
+            Work::Entries { loan, .. } => Ok(&loan.loan),
+            Work::Background { loan, .. } | Work::Save { loan, .. } | Work::Pin { loan, .. } => {
+                Ok(loan)
+            }
             Work::Load(load) => Err(load),
         }
     }
@@ -60,16 +71,18 @@ impl<M: StateMachine> Work<M> {
     pub fn applied(&self) -> LogIndex {
         self.loan().map_or_else(|load| &load.meta, Loan::meta).applied
     }
+
+    pub fn is_sync(&self) -> bool {
+        matches!(self, Work::Save { saving: Saving::Sync, .. })
+    }
 }
 
 impl<M: StateMachine> LentJob<M> {
     pub fn run(&mut self) {
         match &mut *self.work {
             Work::Entries { loan, job, count, .. } => loan.apply(&job.entries[..*count]),
-            Work::Compaction { loan, step, budget, part_max } => step.run(loan, *budget, *part_max),
-            Work::Relocation { loan, step } => step.run(loan),
-            Work::Flush { loan, result } => *result = loan.flush(),
-            Work::Sync { loan, result } => *result = loan.sync(),
+            Work::Background { loan, step, .. } => step.run(loan),
+            Work::Save { loan, saving, result } => *result = loan.save(*saving),
             Work::Pin { loan, parts, .. } => *parts = Some(loan.pin()),
             Work::Load(load) => load.run(),
         }
@@ -84,22 +97,27 @@ impl<M: StateMachine> LentJob<M> {
     }
 
     pub(crate) fn is_sync(&self) -> bool {
-        matches!(*self.work, Work::Sync { .. })
+        self.work.is_sync()
     }
 
     /// Returns whether the job opens, syncs or pins a state machine, which may take long.
     pub(crate) fn may_block(&self) -> bool {
-        matches!(*self.work, Work::Sync { .. } | Work::Pin { .. })
-            || self.work.loan().map_or(true, Loan::has_cluster_state)
+        match &*self.work {
+            Work::Entries { loan, .. } => loan.has_cluster_state(),
+            Work::Background { .. } | Work::Save { .. } => self.is_sync(),
+            Work::Pin { .. } | Work::Load(_) => true,
+        }
     }
 
     pub fn applies_entries(&self) -> bool {
         matches!(*self.work, Work::Entries { .. })
     }
 
-    #[cfg(feature = "inside")]
-    pub fn is_compaction(&self) -> bool {
-        matches!(*self.work, Work::Compaction { .. })
+    pub fn background(&self) -> Option<Background> {
+        match *self.work {
+            Work::Background { kind, .. } => Some(kind),
+            _ => None,
+        }
     }
 
     #[cfg(feature = "inside")]

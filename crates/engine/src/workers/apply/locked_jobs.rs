@@ -2,6 +2,7 @@
 
 use super::{ApplyWorker, ApplyWorkerJob};
 use crate::StateMachine;
+use crate::apply::snapshot_steps::InstallReady;
 use crate::effects::action::Action;
 use crate::effects::effect::Effect;
 use crate::effects::events::Event;
@@ -19,87 +20,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         match job {
-            ApplyWorkerJob::Install(ready) => {
-                let group = ready.group;
-                let meta = ready.meta.clone();
-                self.busy_ms = now_ms;
-                let installed = match self.applier.install(*ready) {
-                    Ok(installed) => installed,
-                    Err(error) => {
-                        let cause = TransferError::cause(error)?;
-                        let fetched = Some(meta.index);
-                        effects.push(Effect::Core(Action::TransferFailed {
-                            group,
-                            fetched,
-                            cause,
-                        }));
-                        return Ok(());
-                    }
-                };
-
-                match installed {
-                    Some(batch) => {
-                        debug_assert!(
-                            !self.parked.iter().any(|job| match job {
-                                ApplyWorkerJob::Apply(job) if job.group == group =>
-                                    job.entries.iter().any(|entry| entry.index > meta.index),
-                                _ => false,
-                            }),
-                            "entries after the snapshot are dropped"
-                        );
-                        // Drop the group's jobs that were waiting for its repair, because the
-                        // installed snapshot already includes their entries.
-                        self.parked.retain(|job| job.changes() != Some(group));
-                        effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
-                        self.publish(Box::new(batch), effects);
-                    }
-                    None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
-                }
-            }
+            ApplyWorkerJob::Install(ready) => self.install(*ready, now_ms, effects)?,
             // `begin` has loaded the group.
             ApplyWorkerJob::Unfold(_) => {}
             // `add` has recorded the news.
             ApplyWorkerJob::FollowWal(_) => {}
-            ApplyWorkerJob::Saved(done) => {
-                self.review_shrinking(now_ms);
-                let (outcome, visited) = self.applier.end_checkpoint(&done)?;
-                self.checkpoint_ended_ms = Some(now_ms);
-                self.busy_ms = now_ms;
-                self.age.checkpoint_ended(now_ms);
-                self.begin_turns(now_ms);
-                self.applier.refill_reserve_file()?;
-                self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
-
-                effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
-                for group in visited {
-                    self.publish_view(group, effects);
-                    // A state machine that keeps its state in memory changes its trees only for a checkpoint.
-                    self.report_size(group, effects);
-                }
-                for (group, meta) in outcome.durable {
-                    effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
-                }
-                if self.applier.needs_clean_up() {
-                    effects.push(Effect::Store(StoreJob::CleanUp));
-                }
-                self.report_pressure(effects);
-                effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
-
-                let version = self.applier.prepared_version();
-                if std::mem::replace(&mut self.reported_version, version) != version {
-                    effects.push(Effect::Core(Action::VersionPrepared { version }));
-                }
-            }
-            ApplyWorkerJob::Defragment => {
-                self.retry_ms = 0;
-                if self.applier.defragment() {
-                    self.defragment_began_ms = Some(now_ms);
-                    let store = self.applier.store();
-                    let path = store.path().to_path_buf();
-                    let sizes = store.sizes();
-                    effects.push(Effect::Report(Event::DefragmentationStarted { path, sizes }));
-                }
-            }
+            ApplyWorkerJob::Saved(done) => self.end_checkpoint(&done, now_ms, effects)?,
+            ApplyWorkerJob::Defragment => self.request_defragmentation(now_ms, effects),
             ApplyWorkerJob::Extension(job) => effects.push(M::Extension::run_job(
                 &mut self.applier,
                 *job.downcast().expect("the core has the same state machine"),
@@ -134,7 +61,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
             }
             ApplyWorkerJob::Stop => {
-                self.retry_ms = 0;
+                self.schedule.retry_now();
                 self.is_stopping = true;
                 self.applier.request_checkpoint();
             }
@@ -143,6 +70,46 @@ impl<M: StateMachine> ApplyWorker<M> {
             | ApplyWorkerJob::PinForBackup(..)
             | ApplyWorkerJob::Abandon => unreachable!("handled earlier"),
         }
+        Ok(())
+    }
+
+    fn install(
+        &mut self,
+        ready: InstallReady,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        let group = ready.group;
+        let meta = ready.meta.clone();
+        self.background.note_busy(now_ms);
+
+        let batch = match self.applier.install(ready) {
+            Ok(Some(batch)) => batch,
+            Ok(None) => {
+                effects.push(Effect::Core(Action::SnapshotRefused { group, meta }));
+                return Ok(());
+            }
+            Err(error) => {
+                let cause = TransferError::cause(error)?;
+                let fetched = Some(meta.index);
+                effects.push(Effect::Core(Action::TransferFailed { group, fetched, cause }));
+                return Ok(());
+            }
+        };
+
+        // The snapshot includes the entries that were waiting for the group's repair.
+        debug_assert!(
+            !self.parked.iter().any(|job| match job {
+                ApplyWorkerJob::Apply(job) if job.group == group =>
+                    job.entries.iter().any(|entry| entry.index > meta.index),
+                _ => false,
+            }),
+            "entries after the snapshot are dropped"
+        );
+        self.parked.retain(|job| job.changes() != Some(group));
+
+        effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
+        self.publish(Box::new(batch), effects);
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
 //! The apply worker's steps that pin a group for a follower or a backup. They run outside its lock.
 
+use super::ApplyWorker;
 use super::lent_job::{Recipient, Work};
-use super::{ApplyWorker, LentJob};
 use crate::StateMachine;
-use crate::apply::pins::PinnedState;
+use crate::apply::PinnedState;
 use crate::effects::action::Action;
 use crate::effects::effect::Effect;
 use crate::effects::events::Event;
@@ -16,16 +16,13 @@ impl<M: StateMachine> ApplyWorker<M> {
         &mut self,
         group: GroupId,
         recipient: Recipient,
-        now_ms: u64,
         effects: &mut Vec<Effect<M>>,
-    ) -> Result<Option<LentJob<M>>, StorageError> {
+    ) -> Result<Option<Work<M>>, StorageError> {
         let is_peer = matches!(recipient, Recipient::Peer(_));
         if is_peer && self.applier.is_first_peer_unsaved(group) {
             self.applier.request_checkpoint();
         } else if let Some(loan) = self.applier.lend_to_pin(group)? {
-            return Ok(Some(
-                self.hold(Work::Pin { loan, recipient: Some(recipient), parts: None }, now_ms),
-            ));
+            return Ok(Some(Work::Pin { loan, recipient: Some(recipient), parts: None }));
         }
 
         recipient.deliver(group, None, effects)?;

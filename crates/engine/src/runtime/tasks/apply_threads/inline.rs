@@ -2,9 +2,10 @@
 //!
 //! Waking an apply thread, which then wakes the core again, takes longer than applying such a command.
 
-use super::{ApplyThread, Common, millis};
+use super::{ApplyThread, Common, Stepped, millis};
 use crate::io::Mono;
-use crate::runtime::{Frontend, Observation};
+use crate::runtime::Frontend;
+use crate::runtime::tasks::CoreClaim;
 use crate::workers::apply::{ApplyWorkerJob, Choice};
 use quorate_raft::probes::probe;
 use std::sync::atomic::AtomicU64;
@@ -65,11 +66,13 @@ impl<F: Frontend> InlineApply<F> {
     }
 }
 
-impl<F: Frontend> InlineJob<'_, F> {
-    /// Runs the job. `before_publishing` is called once nothing needs the disk any more.
-    pub fn run(self, before_publishing: impl FnOnce()) {
+impl<'a, F: Frontend> InlineJob<'a, F> {
+    /// Runs the job. Once nothing needs the disk any more, it tries to claim the core again, so that the job's
+    /// report wakes no other thread.
+    pub fn run(self) -> Option<CoreClaim<'a, F>> {
         let InlineJob { apply, began, .. } = self;
-        if self.step(before_publishing).is_none() {
+        let mut claim = None;
+        if self.step(&mut claim).is_none() {
             apply.thread.router.idle_threads.timer_moved.notify_one();
         }
 
@@ -77,32 +80,31 @@ impl<F: Frontend> InlineJob<'_, F> {
         if took > SLOW {
             apply.paused_until.store((began + took * PAUSE_FACTOR).0, Relaxed);
         }
+        claim
     }
 
     /// Returns `None` if an apply thread must look at the worker.
-    fn step(self, before_publishing: impl FnOnce()) -> Option<()> {
-        let InlineJob { apply: InlineApply { thread, .. }, mut common, began } = self;
+    fn step(self, claim: &mut Option<CoreClaim<'a, F>>) -> Option<()> {
+        let InlineJob { apply: InlineApply { thread, .. }, common, began } = self;
         let now_ms = millis(began);
         let listens_until = common.listens_until?;
-        let worker = &mut common.worker;
-        let choice = worker.choose(now_ms).filter(|choice| matches!(choice, Choice::Change(_)))?;
-        let group = thread.announce(worker, choice)?;
+        let choice = common.worker.choose(now_ms)?;
+        if !matches!(choice, Choice::Change(_)) || common.worker.group_to_load(choice).is_some() {
+            return None;
+        }
         probe("apply/applied-by-core");
         thread.router.idle_threads.looked_at_ns.store(began.0, Relaxed);
 
-        let (mut effects, lent) = thread.begin(worker, choice, Some(group), began)?;
-        if let Some(mut lent) = lent {
-            thread.router.execute_all(effects);
-            thread.run_lent(&mut lent);
-            let ended = worker.end_step(lent, now_ms);
+        // The effects are executed under the lock, so they stay in order although the group is released.
+        let Stepped { mut common, effects, lent } = thread.step(common, choice, began, None)??;
+        let worker = &mut common.worker;
+        if let Some(group) = lent {
             worker.release(group, now_ms);
-            effects = thread.stop_on_error(worker, ended)?;
         }
-        F::observe(&thread.router.shared, Observation::ApplyEnded(group));
 
         let may_sleep =
             worker.choose(now_ms).is_none() && worker.wake_at_ms() >= millis(listens_until);
-        before_publishing();
+        *claim = thread.router.shared.core.claim();
         thread.publish(common, effects, began);
         may_sleep.then_some(())
     }

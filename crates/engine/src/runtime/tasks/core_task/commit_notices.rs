@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a notice waits. With slower disks or links, no streak forms and nothing waits.
-const HOLD: Duration = Duration::from_millis(1);
+const WAIT: Duration = Duration::from_millis(1);
 /// If the next write depends on the notice, as with a lock's waiter, one in this many waits in vain.
 const STREAK_MIN: u32 = 16;
 
@@ -28,9 +28,9 @@ pub(super) struct CommitNotices {
 struct Follower {
     /// When the first notice since the last other message was ready.
     since: Option<Mono>,
-    /// How often in a row another message has followed a notice within `HOLD`.
+    /// How often in a row another message has followed a notice within `WAIT`.
     streak: u32,
-    held: Vec<NodeMessage>,
+    waiting: Vec<NodeMessage>,
 }
 
 impl CommitNotices {
@@ -42,17 +42,17 @@ impl CommitNotices {
             follower.since.get_or_insert(now);
             if follower.streak >= buggify::limit("notice-streak", STREAK_MIN, 2) {
                 probe("raft/commit-notice-held");
-                follower.held.append(frames);
+                follower.waiting.append(frames);
             }
             return;
         }
 
         let Some(follower) = self.followers.get_mut(&to) else { return };
         if let Some(since) = follower.since.take() {
-            let was_prompt = now - since <= HOLD;
+            let was_prompt = now - since <= WAIT;
             follower.streak = if was_prompt { follower.streak.saturating_add(1) } else { 0 };
         }
-        frames.splice(..0, follower.held.drain(..));
+        frames.splice(..0, follower.waiting.drain(..));
     }
 
     /// Ends the streak of a follower whose `frame` shows that its own clients wait for the notices.
@@ -75,7 +75,7 @@ impl CommitNotices {
         self.followers.retain(|to, follower| {
             let is_due = follower.deadline().is_some_and(|deadline| deadline <= by);
             if is_due {
-                send(*to, std::mem::take(&mut follower.held));
+                send(*to, std::mem::take(&mut follower.waiting));
             }
             !is_due
         });
@@ -84,7 +84,7 @@ impl CommitNotices {
 
 impl Follower {
     fn deadline(&self) -> Option<Mono> {
-        self.since.filter(|_| !self.held.is_empty()).map(|since| since + HOLD)
+        self.since.filter(|_| !self.waiting.is_empty()).map(|since| since + WAIT)
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
     fn a_notice_that_waits_in_vain_leaves_on_time_and_the_next_does_not_wait() {
         let mut leader = Leader::with_streak();
         assert_eq!(leader.send(notice(), 300), []);
-        let deadline = leader.now + HOLD;
+        let deadline = leader.now + WAIT;
         assert_eq!(leader.send(notice(), 900), []);
 
         assert_eq!(leader.notices.deadline(), Some(deadline));

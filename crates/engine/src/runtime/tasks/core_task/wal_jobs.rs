@@ -5,7 +5,7 @@ use crate::effects::effect::Effect;
 use crate::io::tasks::wait_for_disk;
 use crate::runtime::history_file::DiskFile;
 use crate::runtime::shared::{Shared, lock};
-use crate::runtime::tasks::Router;
+use crate::runtime::tasks::{CoreClaim, Router};
 use crate::runtime::{Frontend, Observation};
 use crate::types::StorageError;
 use crate::types::health::{DELAY_MS_MIN, Resource};
@@ -23,7 +23,7 @@ pub(super) struct WalJobs(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
-    /// The WAL, unless a thread has borrowed it.
+    /// The WAL, unless it is lent.
     wal: Option<Box<Wal>>,
     jobs: Vec<WalJob>,
     must_save_history: bool,
@@ -78,7 +78,7 @@ impl WalJobs {
     }
 
     /// Returns the WAL if it has work, and no other thread is doing that. The caller must `run` it.
-    pub fn borrow(&self) -> Option<Box<Wal>> {
+    pub fn lend(&self) -> Option<Box<Wal>> {
         let mut queue = lock(&self.0);
         let mut wal = queue.wal.take()?;
 
@@ -90,13 +90,13 @@ impl WalJobs {
         Some(wal)
     }
 
-    /// Works until nothing is left. Returns whether this thread has claimed the core's mailbox, in order
-    /// to handle the last results without a wake-up.
-    pub async fn run<F: Frontend>(
+    /// Works until nothing is left. Then tries to claim the core, in order to handle the last results without
+    /// a wake-up.
+    pub async fn run<'a, F: Frontend>(
         &self,
         mut wal: Box<Wal>,
-        router: &Router<F>,
-    ) -> Result<bool, StorageError> {
+        router: &'a Router<F>,
+    ) -> Result<Option<CoreClaim<'a, F>>, StorageError> {
         let mailbox = &router.shared.core;
         loop {
             let results = wal.work(router).await?;
@@ -106,11 +106,11 @@ impl WalJobs {
             wal.take_work(&mut queue);
 
             let is_done = !wal.has_work();
-            let has_claim = is_done && mailbox.claim();
+            let claim = if is_done { mailbox.claim() } else { None };
             mailbox.send_all(results);
             if is_done {
                 queue.wal = Some(wal);
-                return Ok(has_claim);
+                return Ok(claim);
             }
         }
     }

@@ -1,8 +1,9 @@
 //! Applies one log entry: a state machine's commands, a cluster command or a configuration change.
 
 use super::commands::{self, EntryCommands};
-use super::large::{Progress, Steps};
-use super::{AppliedEntry, BatchBuilder, GroupState, Membership, Outcome};
+use super::steps::{Progress, Steps};
+use super::{GroupState, Membership};
+use crate::apply::{AppliedEntry, BatchBuilder, Outcome};
 use crate::cluster::change::{RootChange, decode_context};
 use crate::codec::command_batch;
 use crate::codec::raft::decode_conf_change;
@@ -27,7 +28,7 @@ impl<M: StateMachine> GroupState<M> {
     /// Applies `entry`, which must directly follow the group's applied index. If `steps` is given,
     /// a command that changes many records is split into steps, one per call. If `steps` is `None`,
     /// every command is applied completely in one call.
-    pub(super) fn apply_entry(
+    pub fn apply_entry(
         &mut self,
         entry: &Entry,
         origin: u64,
@@ -60,7 +61,7 @@ impl<M: StateMachine> GroupState<M> {
     }
 
     /// Starts reading the pages that `proposals` will need.
-    pub(super) fn prefetch(&self, proposals: impl Iterator<Item = Bytes>) {
+    pub fn prefetch(&self, proposals: impl Iterator<Item = Bytes>) {
         commands::prefetch(&self.machine, proposals);
     }
 

@@ -1,6 +1,6 @@
 //! The commands of one log entry, as `ApplyHooks::apply_commands` gets them.
 
-use super::{AppliedEntry, BatchBuilder};
+use crate::apply::{AppliedEntry, BatchBuilder};
 use crate::codec::{Reader, command_batch};
 use crate::extension::ApplyHooks;
 use crate::types::{Entry, GroupId, Payload, Proposal, RequestId, StorageError};
@@ -87,7 +87,7 @@ impl<'a, M: StateMachine> EntryCommands<'a, M> {
 }
 
 /// Estimates how many commands in `entries` the process `origin` has proposed.
-pub(super) fn count_own(entries: &[Entry], origin: u64) -> usize {
+pub(in crate::apply) fn count_own(entries: &[Entry], origin: u64) -> usize {
     // All commands of an entry come from one process.
     let is_own = |data: &&Bytes| {
         command_batch::request_ids(data).next().is_some_and(|id| id.origin == origin)

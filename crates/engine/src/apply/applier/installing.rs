@@ -1,10 +1,12 @@
 //! Replaces a group's state with a fetched Raft snapshot. `snapshots` describes the procedure.
 
-use super::eviction::Load;
-use super::meta::GroupMeta;
-use super::snapshot_steps::InstallReady;
-use super::{AppliedBatch, Applier, GroupState, known_trees};
+use super::Applier;
 use crate::StateMachine;
+use crate::apply::group::GroupState;
+use crate::apply::loan::Load;
+use crate::apply::meta::GroupMeta;
+use crate::apply::snapshot_steps::InstallReady;
+use crate::apply::{AppliedBatch, known_trees};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
 use crate::extension::opener::{Source, TransferError};
@@ -26,8 +28,9 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         ready: &mut InstallReady,
     ) -> Result<Option<Load<M>>, StorageError> {
-        let is_newer = self.meta(ready.group).is_some_and(|meta| meta.applied < ready.meta.index)
-            || self.quarantines.published(ready.group).is_some_and(|at| at <= ready.meta.index);
+        let is_newer = self.groups.published(ready.group).is_some_and(|at| {
+            at < ready.meta.index || at == ready.meta.index && self.is_quarantined(ready.group)
+        });
         if !is_newer || !self.opener.may_block() || self.opened_snapshots.contains_key(&ready.group)
         {
             return Ok(None);
@@ -42,7 +45,12 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Vec<Tree>, StorageError> {
         let take = |kind: &TreeKind| {
             trees.remove(kind).ok_or_else(|| {
-                StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
+                StorageError::corrupt(
+                    self.store.path(),
+                    0,
+                    format!("tree {}", kind.0),
+                    "no such tree",
+                )
             })
         };
         self.trees().iter().map(take).collect()
@@ -52,7 +60,7 @@ impl<M: StateMachine> Applier<M> {
     /// group.
     fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
         let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
-            StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
+            StorageError::corrupt(self.store.path(), 0, "the membership tree", "no such tree")
         })?;
         self.root = Arc::new(ClusterState::load(&tree)?);
         self.root_tree = tree;
@@ -78,9 +86,8 @@ impl<M: StateMachine> Applier<M> {
         // Skip the snapshot if the group was destroyed during the fetch, or has applied entries
         // beyond the snapshot's index. A snapshot at exactly the applied index is installed,
         // because that is how a group's damaged trees are replaced.
-        let applied = self.groups.get(&group).map(|state| state.meta.applied);
-        if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
-        {
+        let published = self.groups.published(group);
+        if published.is_none_or(|published| meta.index < published) {
             probe("raft/snapshot-refused-by-applier");
             match opened {
                 Some(Ok(machine)) => self.opener.retire(group, machine),
@@ -89,15 +96,16 @@ impl<M: StateMachine> Applier<M> {
             }
             return Ok(None);
         }
-        debug_assert!(
-            self.meta(group).map(|meta| meta.applied).max(self.quarantines.published(group))
-                <= Some(meta.index),
-            "a snapshot takes group {group} back"
-        );
 
         probe("raft/snapshot-installation-begun");
         for kind in trees.keys() {
-            known_trees::check_tree(self.trees(), &self.path, group, *kind, "a peer's snapshot")?;
+            known_trees::check_tree(
+                self.trees(),
+                self.store.path(),
+                group,
+                *kind,
+                "a peer's snapshot",
+            )?;
         }
         self.sync_if_awaited(group)?;
 
@@ -118,25 +126,15 @@ impl<M: StateMachine> Applier<M> {
         // The snapshot's data may be in the format of a cluster version that this member has not
         // applied yet. Raise the store's format to cover that data.
         self.prepare_version(M::Extension::data_version(&machine));
-        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
 
-        // Some replies may be waiting for the group's background compaction to finish. Move them
-        // from the group's old state to its new state, so that they are still sent.
-        let before = self.groups.remove(&group).map(|state| {
-            if state.meta.applied < meta.index {
-                self.opener.retire(group, state.machine);
-            }
-            state.deferred
-        });
-        let mut state = GroupState::new(group, machine, known);
-        state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
-        self.compacting.insert(group);
-        self.insert(state);
-
-        self.unsaved_entries += 1;
-        self.forget_pending_snapshot(group);
-        self.pending_snapshots.push((group, meta.clone()));
-        self.checkpoint_wanted = true;
+        // A snapshot at the applied index may have reused the old machine's files.
+        let old = self.replace_state(GroupState::new(group, machine, known));
+        if let Some(old) = old
+            && published < Some(meta.index)
+        {
+            self.opener.retire(group, old);
+        }
+        self.checkpoints.add_snapshot(group, meta.clone());
 
         let mut batch = self.describe(group, true)?;
         batch.replaced = Some(meta);

@@ -1,13 +1,11 @@
 //! Quarantines a named group whose state machine has failed, hangs or is to be replaced.
-//!
-//! The replica keeps its last checkpoint and its log, so no entry is skipped. It resumes from them after
-//! a restart, unless a snapshot replaces it first. The root group also holds the cluster's state, so its
-//! failure stops the member.
 
-use super::meta::GroupMeta;
-use super::quarantine::QuarantineChange;
-use super::{Applier, GroupState, replica};
+use super::Applier;
 use crate::StateMachine;
+use crate::apply::group::GroupState;
+use crate::apply::groups::Group;
+use crate::apply::meta::GroupMeta;
+use crate::apply::opening::replica;
 use crate::extension::ApplyHooks;
 use crate::extension::opener::Source;
 use crate::types::failure::{FailureKind, ReplicaFailure};
@@ -15,23 +13,9 @@ use crate::types::{GroupId, LogIndex, StorageError};
 use quorate_raft::probes::probe;
 
 impl<M: StateMachine> Applier<M> {
-    /// Returns the failure in `result`, if it stops only this replica of `group`.
-    pub(super) fn failure_in<T>(
-        &self,
-        group: GroupId,
-        result: &Result<T, StorageError>,
-    ) -> Option<ReplicaFailure> {
-        let failure = ReplicaFailure::behind(result.as_ref().err()?)?;
-        self.may_fail_alone(group).then(|| failure.clone())
-    }
-
     /// Returns whether the state machines are an application's, which may fail or hang.
     pub(crate) fn runs_application(&self) -> bool {
         self.opener.may_block()
-    }
-
-    pub(crate) fn may_fail_alone(&self, group: GroupId) -> bool {
-        self.quarantines.is_enabled && group != GroupId::ROOT && self.runs_application()
     }
 
     fn failure(
@@ -48,8 +32,8 @@ impl<M: StateMachine> Applier<M> {
     pub(super) fn fail(&mut self, group: GroupId, published: LogIndex, failure: ReplicaFailure) {
         if !self.is_quarantined(group) {
             probe("repair/failed-replica-stopped");
-            if let Some(state) = self.quarantine(group, published, None) {
-                self.opener.retire(group, state.machine);
+            if let Some(machine) = self.quarantine(group, published, None) {
+                self.opener.retire(group, machine);
             }
         }
         self.record_failure(group, failure);
@@ -63,12 +47,12 @@ impl<M: StateMachine> Applier<M> {
         failure: ReplicaFailure,
     ) -> Result<(), StorageError> {
         let empty = GroupMeta::default();
-        let trees = self.trees().iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
+        let trees = self.empty_trees(group);
         let replica = replica(&self.root, &self.store, group, &empty, Source::Store);
         let placeholder = GroupState::new(group, self.opener.placeholder(replica, trees)?, empty);
 
-        if let Some(state) = self.quarantine(group, meta.applied, Some(placeholder)) {
-            self.opener.retire(group, state.machine);
+        if let Some(machine) = self.quarantine(group, meta.applied, Some(placeholder)) {
+            self.opener.retire(group, machine);
         }
         self.record_failure(group, failure);
         Ok(())
@@ -88,22 +72,15 @@ impl<M: StateMachine> Applier<M> {
 
     fn record_failure(&mut self, group: GroupId, failure: ReplicaFailure) {
         self.opener.on_failure(group);
-        self.quarantines.set_failure(group, &failure);
-        self.quarantines.report(QuarantineChange::Failed(group, failure));
+        let quarantined = self.groups.quarantined_mut(group).expect("the group is quarantined");
+        quarantined.replay = None;
+        self.quarantines.report_failure(group, &mut quarantined.quarantine, failure);
 
         // That checkpoint lists a new group, and is followed by closing the machine.
         if self.store.metas_of(group).0.is_none() || self.opener.needs_clean_up() {
-            self.scope.changed.insert(group);
-            self.checkpoint_wanted = true;
+            self.checkpoints.scope.add(group);
+            self.checkpoints.want();
         }
-    }
-
-    /// Returns the initial metadata of a quarantined group that is in no checkpoint yet. A start
-    /// expects every group of the catalogue in the store.
-    pub(super) fn first_meta_of_quarantined(&self, group: GroupId) -> Option<GroupMeta> {
-        let is_missing = self.is_quarantined(group) && self.store.metas_of(group).0.is_none();
-        let listed = self.root.catalogue.groups.get(&group).filter(|_| is_missing)?;
-        Some(GroupMeta::born(listed, self.store.identity().node))
     }
 
     /// Like `check_not_ahead`, at a start. A named group fails alone.
@@ -113,7 +90,9 @@ impl<M: StateMachine> Applier<M> {
         last: LogIndex,
     ) -> Result<(), StorageError> {
         match self.check_not_ahead(group, last) {
-            Err(error) if self.may_fail_alone(group) => self.fail_offline(group, error.to_string()),
+            Err(error) if self.quarantines.may_fail_alone(group) => {
+                self.fail_offline(group, error.to_string())
+            }
             checked => checked,
         }
     }
@@ -142,7 +121,7 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         cause: String,
     ) -> Result<(), StorageError> {
-        let applied = self.quarantines.published(group).unwrap_or(self.state(group).meta.applied);
+        let applied = self.groups.published(group).expect("all groups are opened at startup");
         let failure = self.failure(group, applied, kind, cause);
         self.fail_unopened(group, &GroupMeta { applied, ..GroupMeta::default() }, failure)
     }
@@ -150,7 +129,9 @@ impl<M: StateMachine> Applier<M> {
     /// Flushes and syncs the groups that may fail alone, so that none of them fails a whole checkpoint
     /// of a member that is not running.
     pub(crate) fn save_each_or_fail_it(&mut self) -> Result<(), StorageError> {
-        for group in Vec::from_iter(self.groups().filter(|group| self.may_fail_alone(*group))) {
+        for group in
+            Vec::from_iter(self.groups().filter(|group| self.quarantines.may_fail_alone(*group)))
+        {
             let state = self.change(group).expect("the group is loaded");
             let applied = state.meta.applied;
             let saved = state.machine.flush().and_then(|()| M::Extension::sync(&mut state.machine));
@@ -162,8 +143,7 @@ impl<M: StateMachine> Applier<M> {
     /// Stops a replica until a snapshot has replaced it. Its state stays on the disk until then.
     pub(crate) fn discard(&mut self, group: GroupId) -> Result<(), StorageError> {
         self.load(group)?;
-        let applied = self.meta(group).map(|meta| meta.applied);
-        let Some(applied) = applied.or(self.quarantines.published(group)) else { return Ok(()) };
+        let Some(applied) = self.groups.published(group) else { return Ok(()) };
 
         let cause = "it was discarded, and waits for a snapshot".to_string();
         self.fail(group, applied, self.failure(group, applied, FailureKind::Discarded, cause));
@@ -178,17 +158,17 @@ impl<M: StateMachine> Applier<M> {
         applied: LogIndex,
         (index, cause): (LogIndex, String),
     ) -> Result<bool, StorageError> {
-        // While a snapshot is being opened, the group also has its old state.
-        let is_only_lent = !self.groups.contains_key(&group) && !self.is_quarantined(group);
-        if !self.may_fail_alone(group) || !self.lent.contains(&group) || !is_only_lent {
-            return Ok(false);
-        }
-
-        self.lent.retain(|other| *other != group);
-        self.continue_moving(group, None);
+        // While a snapshot is being opened, the group still has its old state.
+        let is_loading = match self.groups.get(group) {
+            _ if !self.quarantines.may_fail_alone(group) => return Ok(false),
+            Some(Group::Lent) => false,
+            Some(Group::Loading) => true,
+            _ => return Ok(false),
+        };
+        self.defragmentation.end_relocation(group, None);
 
         let failure = self.failure(group, index, FailureKind::Hang, cause);
-        if self.eviction.evicted.remove(&group) {
+        if is_loading {
             self.fail_to_load(group, &GroupMeta { applied, ..GroupMeta::default() }, failure)?;
         } else {
             self.fail(group, applied, failure);
@@ -198,17 +178,16 @@ impl<M: StateMachine> Applier<M> {
 
     /// Undoes `set_aside`, unless the replica has been or must be replaced. Returns whether it has.
     pub(crate) fn take_in(&mut self, group: GroupId, is_load: bool) -> bool {
-        if !self.quarantines.may_resume_after_hang(group) {
+        if !self.groups.quarantined(group).is_some_and(|it| it.quarantine.awaits_hung_loan()) {
             return false;
         }
 
+        self.groups.set(group, if is_load { Group::Loading } else { Group::Lent });
         self.quarantines.end(group);
-        self.lent.push(group);
-        self.eviction.evicted.extend(is_load.then_some(group));
 
         // The checkpoints since then have skipped the group's changes.
-        self.scope.changed.insert(group);
-        self.unsaved_entries += 1;
+        self.checkpoints.scope.add(group);
+        self.checkpoints.count_change();
         true
     }
 }

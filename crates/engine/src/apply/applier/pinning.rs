@@ -2,16 +2,18 @@
 //! lent for it.
 
 use super::Applier;
-use super::loan::Loan;
-use super::records::RecordStream;
-use super::snapshot_steps::Pin;
 use crate::StateMachine;
+use crate::apply::loan::{Loan, PinnedParts};
+use crate::apply::records::RecordStream;
+use crate::apply::snapshot_steps::Pin;
 use crate::cluster::state::ROOT_TREE;
+use crate::codec::checksum::crc32;
 use crate::extension::ApplyHooks;
-use crate::types::version::ClusterVersion;
+use crate::repair::RangeOffer;
 use crate::types::{GroupId, StorageError};
+use quorate_raft::probes::probe;
 use quorate_raft::types::message::SnapshotMeta;
-use quorate_storage::btree::{TreeKind, View};
+use quorate_storage::btree::TreeKind;
 
 /// One group's state at one log index.
 #[derive(Debug)]
@@ -19,26 +21,6 @@ pub struct PinnedState {
     pub(crate) pin: Pin,
     /// The state outside the trees. An error here fails only the transfer.
     pub(crate) records: Result<Option<RecordStream>, StorageError>,
-}
-
-/// What a loan has read of its state machine.
-#[derive(Debug)]
-pub(crate) struct Parts {
-    trees: Vec<(TreeKind, View)>,
-    records: Result<Option<RecordStream>, StorageError>,
-}
-
-impl<M: StateMachine> Loan<M> {
-    pub fn pin(&mut self) -> Result<Parts, StorageError> {
-        let machine = &mut self.state.machine;
-        M::Extension::on_cluster_version(machine, self.version);
-        let trees = M::Extension::snapshot_trees(machine)?;
-
-        let may_split = self.version >= ClusterVersion::V4;
-        let source = machine.backing().map_or(Ok(None), |backing| backing.records());
-        let records = source.map(|source| source.map(|it| RecordStream::new(it, may_split)));
-        Ok(Parts { trees, records })
-    }
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -61,21 +43,21 @@ impl<M: StateMachine> Applier<M> {
 
     pub(crate) fn lend_to_pin(&mut self, group: GroupId) -> Result<Option<Loan<M>>, StorageError> {
         self.load(group)?;
-        let is_whole =
-            self.change(group).is_some_and(|state| state.unfinished.is_none() && !state.is_ahead());
-        Ok(if is_whole { self.new_loan(group, None) } else { None })
+        let is_whole = self
+            .change(group)
+            .is_some_and(|state| !state.has_unfinished_command() && !state.is_ahead());
+        Ok(if is_whole { self.lend(group) } else { None })
     }
 
     pub(crate) fn end_pin(
         &mut self,
         loan: Loan<M>,
-        parts: Result<Parts, StorageError>,
+        parts: Result<PinnedParts, StorageError>,
     ) -> Result<Option<PinnedState>, StorageError> {
         let group = loan.group();
         let meta = loan.meta().clone();
-        self.put_back(loan.state);
-
-        let Some(Parts { mut trees, records }) = self.guard(group, meta.applied, parts)? else {
+        let Some(PinnedParts { mut trees, records }) = self.take_back(loan, meta.applied, parts)?
+        else {
             return Ok(None);
         };
         if group == GroupId::ROOT {
@@ -91,5 +73,40 @@ impl<M: StateMachine> Applier<M> {
 
         let meta = SnapshotMeta { index: meta.applied, term: meta.term, conf: meta.conf };
         Ok(Some(PinnedState { pin: Pin { group, id, meta, trees }, records }))
+    }
+
+    /// Like `pin`, but returns `None` while background work makes the group's trees differ from
+    /// those of other replicas at the same index.
+    pub(crate) fn pin_ranges(
+        &mut self,
+        group: GroupId,
+    ) -> Result<Option<(Pin, RangeOffer)>, StorageError> {
+        let Some(pin) = self.pin(group)? else { return Ok(None) };
+        let machine = &self.state(group).machine;
+        let compaction = M::Extension::compaction(machine);
+        if !M::Extension::HAS_IDENTICAL_TREES || compaction.is_pending() || compaction.is_converting
+        {
+            probe("repair/ranges-withheld-during-compaction");
+            return Ok(None);
+        }
+
+        let state = [machine.state_hash(), M::Extension::data_version(machine).0.into()];
+        let sizes =
+            pin.trees.iter().flat_map(|(kind, view)| [kind.0.into(), view.len(), view.live()]);
+        let summary: Vec<u8> = sizes.chain(state).flat_map(u64::to_le_bytes).collect();
+        let offer =
+            RangeOffer { group, meta: pin.meta.clone(), id: pin.id, digest: crc32(&summary) };
+        Ok(Some((pin, offer)))
+    }
+
+    /// Returns whether a snapshot of `group` must wait for a checkpoint, because the last one lists
+    /// only this member. A member that restarts from such a checkpoint with a damaged root group cannot
+    /// replay the addition of its peer, and so could not use that peer's copy. On a full disk the
+    /// peer does not wait.
+    pub(crate) fn is_first_peer_unsaved(&self, group: GroupId) -> bool {
+        group == GroupId::ROOT
+            && self.root.members.len() > 1
+            && !self.is_checkpoint_postponed()
+            && self.stored_meta(group).is_some_and(|meta| meta.conf.members().len() == 1)
     }
 }

@@ -1,19 +1,20 @@
-//! The groups that threads hold (see `sharing`).
+//! The groups that are lent to threads (see `step`).
 
 use super::ApplyWorkerJob;
 use super::lent_job::Work;
 use crate::StateMachine;
+use crate::apply::checkpoints::Saving;
 use crate::multiraft::output::ApplyJob;
 use crate::types::{GroupId, LogIndex};
 use quorate_raft::buggify;
 use std::collections::BTreeMap;
 
-/// A group that is held for this long is slow. That only affects scheduling, and ends no work.
+/// A group that is lent for this long is slow. That only affects scheduling, and ends no work.
 const SLOW_MS: u64 = 5;
 
 /// One lent job.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hold {
+pub(super) struct LoanRecord {
     pub group: GroupId,
     pub since_ms: u64,
     /// The group's applied index before the job.
@@ -26,15 +27,15 @@ pub(super) struct Hold {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct Loans {
     /// Oldest first.
-    groups: Vec<Hold>,
+    groups: Vec<LoanRecord>,
     /// The groups that were slow since the last exclusive step, each with its longest job in ms.
     slow: BTreeMap<GroupId, u64>,
     /// If the root group's next job needs the cluster's state: its last index, and the groups that it may
     /// remove.
     pub cluster_job: Option<(LogIndex, Vec<GroupId>)>,
-    /// Those groups, while that job runs. They count as held.
+    /// Those groups, while that job runs. They count as lent.
     pub reserved: Vec<GroupId>,
     tickets: u64,
     /// For each group, the ticket of the job that was last set aside.
@@ -43,24 +44,24 @@ pub(super) struct Held {
     pub hung: usize,
 }
 
-impl Held {
-    /// Holds the work's group, and returns the job's ticket.
+impl Loans {
+    /// Records the loan of the work's group, and returns the job's ticket.
     pub fn add<M: StateMachine>(&mut self, work: &Work<M>, now_ms: u64) -> u64 {
         let applied = work.applied();
         let (index, activity) = match work {
             Work::Entries { .. } => (applied.next(), "applying this or a later entry"),
-            Work::Flush { .. } => (applied, "saving its state"),
-            Work::Sync { .. } => (applied, "syncing"),
+            Work::Save { saving: Saving::Flush, .. } => (applied, "saving its state"),
+            Work::Save { saving: Saving::Sync, .. } => (applied, "syncing"),
             Work::Pin { .. } => (applied, "beginning a snapshot"),
             Work::Load(_) => (applied, "opening"),
-            Work::Compaction { .. } | Work::Relocation { .. } => (applied, "reading its pages"),
+            Work::Background { .. } => (applied, "reading its pages"),
         };
 
         self.tickets += 1;
         let ticket = self.tickets;
-        let is_sync = matches!(work, Work::Sync { .. });
+        let is_sync = work.is_sync();
         let group = work.group();
-        self.groups.push(Hold {
+        self.groups.push(LoanRecord {
             group,
             since_ms: now_ms,
             applied,
@@ -72,8 +73,8 @@ impl Held {
         ticket
     }
 
-    fn remove(&mut self, group: GroupId) -> Hold {
-        let at = self.groups.iter().position(|hold| hold.group == group);
+    fn remove(&mut self, group: GroupId) -> LoanRecord {
+        let at = self.groups.iter().position(|loan| loan.group == group);
         self.groups.remove(at.expect("a group is released once"))
     }
 
@@ -86,11 +87,11 @@ impl Held {
     }
 
     pub fn has_ticket(&self, ticket: u64) -> bool {
-        self.groups.iter().any(|hold| hold.ticket == ticket)
+        self.groups.iter().any(|loan| loan.ticket == ticket)
     }
 
-    pub fn older_than(&self, now_ms: u64, age_ms: u64) -> Vec<Hold> {
-        self.groups.iter().copied().filter(|hold| now_ms >= hold.since_ms + age_ms).collect()
+    pub fn older_than(&self, now_ms: u64, age_ms: u64) -> Vec<LoanRecord> {
+        self.groups.iter().copied().filter(|loan| now_ms >= loan.since_ms + age_ms).collect()
     }
 
     pub fn set_aside(&mut self, group: GroupId) {
@@ -106,9 +107,9 @@ impl Held {
         is_latest && self.set_aside.remove(&group).is_some()
     }
 
-    /// Returns the number of groups that are held for a sync.
+    /// Returns the number of groups that are lent for a sync.
     pub fn syncs(&self) -> usize {
-        self.groups.iter().filter(|hold| hold.is_sync).count()
+        self.groups.iter().filter(|loan| loan.is_sync).count()
     }
 
     pub fn len(&self) -> usize {
@@ -120,7 +121,7 @@ impl Held {
     }
 
     pub fn contains(&self, group: GroupId) -> bool {
-        self.groups.iter().any(|hold| hold.group == group) || self.reserved.contains(&group)
+        self.groups.iter().any(|loan| loan.group == group) || self.reserved.contains(&group)
     }
 
     /// Returns the groups that `job` may remove, if it needs the cluster's state.
@@ -130,24 +131,24 @@ impl Held {
     }
 
     /// Returns the time before which a group that was slow must not postpone an exclusive step, as two
-    /// such groups could take turns at that for ever. It may continue once a held group has taken twice
+    /// such groups could take turns at that for ever. It may continue once a lent group has taken twice
     /// as long, because any group can be slow once on a busy machine.
     pub fn waits_until_ms(&self, group: GroupId) -> Option<u64> {
         Some(self.slow_at_ms()? + 2 * self.slow.get(&group)? + 1)
     }
 
-    /// Returns the time from which a held group counts as slow.
+    /// Returns the time from which a lent group counts as slow.
     pub fn slow_at_ms(&self) -> Option<u64> {
-        self.groups.first().map(|hold| hold.since_ms + slow_ms())
+        self.groups.first().map(|loan| loan.since_ms + slow_ms())
     }
 
     /// Notes that an exclusive step runs.
     pub fn exclude(&mut self) {
-        assert!(self.is_empty(), "an exclusive step runs while a group is held");
+        assert!(self.is_empty(), "an exclusive step runs while a group is lent");
         self.slow.clear();
     }
 
-    /// Returns whether `job` may run only while no group is held.
+    /// Returns whether `job` may run only while no group is lent.
     pub fn is_exclusive(&self, job: &ApplyWorkerJob) -> bool {
         match job {
             ApplyWorkerJob::Apply(job) => {
@@ -170,7 +171,7 @@ impl Held {
         }
     }
 
-    /// Returns whether `job` concerns a group that is held.
+    /// Returns whether `job` concerns a group that is lent.
     pub fn has_group_of(&self, job: &ApplyWorkerJob) -> bool {
         job.group().is_some_and(|group| self.contains(group))
     }
