@@ -12,7 +12,6 @@ use std::sync::{TryLockError, TryLockResult};
 #[cfg(feature = "buggify")]
 pub use simulated::{enable, uses};
 #[cfg(feature = "buggify")]
-#[doc(hidden)]
 pub use simulated::{set_scheduler, shrink_all_limits};
 
 /// Returns `small` throughout the runs that activate the point `name`, and `usual` otherwise.
@@ -29,14 +28,12 @@ pub fn sometimes(name: &'static str, one_in: u64) -> bool {
 }
 
 /// Marks a point at which a simulated scheduler may run another thread.
-#[doc(hidden)]
 #[inline(always)]
 pub fn preempt() {
     simulated::schedule(&|| false);
 }
 
 /// Like `preempt`, but also lets other threads run for as long as `try_lock` finds its lock held.
-#[doc(hidden)]
 #[inline(always)]
 pub fn before_lock<G>(try_lock: impl Fn() -> TryLockResult<G>) {
     simulated::schedule(&|| matches!(try_lock(), Err(TryLockError::WouldBlock)));

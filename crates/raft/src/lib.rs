@@ -1,5 +1,8 @@
 //! Raft consensus for one group, as a pure state machine: inputs go in, effects come out.
 //!
+//! This crate is internal to Quorate, and any release may change its interface. Applications use
+//! `quorate-engine`.
+//!
 //! ```text
 //!              Input                                  Effect
 //!   tick, message, propose, read index,    +---------+    send, send once persisted,
@@ -202,14 +205,12 @@ mod leader;
 mod replication;
 
 mod apply;
-#[doc(hidden)]
 pub mod buggify;
 pub mod conf_change;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;
 mod log;
 mod note;
-#[doc(hidden)]
 pub mod probes;
 mod progress;
 pub mod quorum;
@@ -281,9 +282,7 @@ impl Config {
 }
 
 /// What a replica's host is waiting for from its disk.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub enum DiskWait {
     /// At most entries, and for no longer than usual.
     #[default]
@@ -372,14 +371,19 @@ pub enum Input {
         data: Vec<Bytes>,
     },
     /// Like `Propose`, but the commands enter the log in `term` or not at all. They are therefore lost
-    /// if an entry of a later term commits without them. The leader must run release 0.4 or later.
-    /// Term 0 stands for any term.
-    #[doc(hidden)]
-    ProposeInTerm { term: Term, data: Vec<Bytes> },
+    /// if an entry of a later term commits without them.
+    ProposeInTerm {
+        /// The only term in which the commands may be appended. Term 0 stands for any term.
+        term: Term,
+        /// The encoded commands, one per entry.
+        data: Vec<Bytes>,
+    },
     /// Hints that the leader is gone. A follower stops waiting for it, and campaigns after `ticks`
     /// unless another voter is first. Like `Hurry`, this cannot affect safety, and needs pre-vote.
-    #[doc(hidden)]
-    LeaderLost { ticks: u32 },
+    LeaderLost {
+        /// Maximum number of ticks until the campaign, as in `Hurry`.
+        ticks: u32,
+    },
     /// Proposes a configuration change. Only a leader accepts it; other replicas answer with
     /// `Effect::ConfChangeDropped`.
     ProposeConfChange(ConfChange),

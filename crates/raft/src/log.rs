@@ -69,7 +69,6 @@ impl LogSlice {
     }
 
     /// Drops the entries up to and including `index`, which must be one of them.
-    #[doc(hidden)]
     pub fn skip_through(&mut self, index: LogIndex) {
         let count = (index.0 - self.prev.0.0) as usize;
         self.prev = (index, self.entries[count - 1].term);

@@ -105,8 +105,12 @@ pub enum Note {
     },
     /// The leader has committed an entry at `index` that contradicts this replica's committed log.
     /// The replica ignores all further messages, and the host must keep it apart after a restart.
-    #[doc(hidden)]
-    Contradicted { leader: NodeId, index: LogIndex },
+    Contradicted {
+        /// The leader that sent the entry.
+        leader: NodeId,
+        /// Index of the contradicting entry.
+        index: LogIndex,
+    },
     /// A follower reported that its disk has lost acknowledged entries.
     LogLost {
         /// The follower.

@@ -162,7 +162,6 @@ impl Progress {
     /// A rejection does not wait for the disk, so it would have come before that reply. The probe has
     /// thus probably matched, and its acknowledgement waits for a slow disk. Streaming at once keeps that
     /// follower current.
-    #[doc(hidden)]
     pub fn resume_probe(&mut self) {
         if !matches!(self.mode, Mode::Probe { .. }) {
             return;

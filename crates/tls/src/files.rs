@@ -50,7 +50,6 @@ impl Files {
     }
 
     /// Like `open`, but `load` supplies the files' contents, which never change.
-    #[doc(hidden)]
     pub fn fixed(options: &TlsOptions, load: Load<'_>) -> Result<Files, String> {
         let active = Arc::new(ActiveConfig::new(options, read_with(options, load)?));
         let options = TlsOptions::default();

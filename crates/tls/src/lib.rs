@@ -1,13 +1,13 @@
 //! Certificates, keys and TLS settings for `quorate-engine`, with X.509 verification by the rules of
 //! Go's standard library.
 //!
-//! This crate decides which certificates are presented and accepted, and reloads them when their
-//! files change. The engine owns the connections. Applications use this crate through the engine's
-//! feature `tls`, so it has no documented interface of its own.
+//! This crate is internal to Quorate, and any release may change its interface. Applications use it
+//! through the feature `tls` of `quorate-engine`.
+//!
+//! It decides which certificates are presented and accepted, and reloads them when their files
+//! change. The engine owns the connections.
 //!
 //! Read first: `verify` and `x509` (which certificates are accepted), `files` (reloading).
-
-#![doc(hidden)]
 
 mod certificate;
 mod errors;

@@ -16,10 +16,8 @@ use tokio::task::JoinSet;
 pub type ReverseDns = fn(IpAddr) -> Pin<Box<dyn Future<Output = Vec<String>> + Send>>;
 
 /// A blocking lookup of names.
-#[doc(hidden)]
 pub type Lookup = Box<dyn FnOnce() -> Vec<String> + Send>;
 /// Runs a lookup on another thread. The engine supplies this function, because it owns the threads.
-#[doc(hidden)]
 pub type RunLookup = fn(Lookup) -> Pin<Box<dyn Future<Output = Vec<String>> + Send>>;
 
 /// Checks that the certificate covers the address `from`.

@@ -28,7 +28,6 @@ pub struct EvictedReplica {
 
 impl Replica {
     /// Drops the cached entries that are applied, and sent to all followers. The WAL still has them.
-    #[doc(hidden)]
     pub fn evict_applied_entries(&mut self) {
         let mut through = self.common.apply.applied();
         if let State::Leader(leader) = &self.state {

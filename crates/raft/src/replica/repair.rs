@@ -98,7 +98,6 @@ impl Replica {
 
     /// Emits no entries after `limit` for applying, so that the host can take a snapshot at exactly
     /// that index. `None` removes the limit.
-    #[doc(hidden)]
     pub fn set_apply_limit(&mut self, limit: Option<LogIndex>, fx: &mut Effects) {
         self.common.apply_limit = limit;
         self.finish(fx);

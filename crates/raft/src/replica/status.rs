@@ -66,7 +66,6 @@ impl Replica {
         matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
     }
     /// Returns the configuration, unless the log may hold a change to it that is not applied yet.
-    #[doc(hidden)]
     pub fn settled_conf(&self) -> Option<&ConfState> {
         let is_changing = self.common.log.has_conf_change(self.applied(), self.last());
         (!is_changing).then_some(&self.common.conf)
@@ -84,7 +83,6 @@ impl Replica {
         self.common.log.last()
     }
     /// Returns the index up to which the log is durable. All later entries are in memory.
-    #[doc(hidden)]
     pub fn persisted(&self) -> LogIndex {
         self.common.log.persisted()
     }
@@ -106,7 +104,6 @@ impl Replica {
 
     /// Returns how many of the next ticks would only advance timers. The host may put them off until the
     /// next other input.
-    #[doc(hidden)]
     pub fn uneventful_ticks(&self) -> u32 {
         let common = &self.common;
         match &self.state {
