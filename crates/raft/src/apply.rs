@@ -159,12 +159,11 @@ mod tests {
     #[test]
     fn old_entries_are_read_back_once() {
         let (mut log, mut fx) = (log(4), Effects::new());
-        log.release_memory();
+        log.shrink();
         let mut apply = Apply::new(LogIndex(1));
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
-        assert_eq!(fx.len(), 1, "one read at a time");
-        fx.drain();
+        assert_eq!(fx.drain().count(), 1, "one read at a time");
         // The reply does not match the request, so the next `emit_committed` repeats the read.
         apply.entries_read(LogIndex(1), Vec::new(), &log, LogIndex(4), &mut fx);
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);

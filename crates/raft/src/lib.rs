@@ -656,10 +656,6 @@ impl Effects {
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }
-    /// Returns the number of effects.
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
     /// Returns true if there are no effects.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -487,18 +487,6 @@ impl Log {
         self.damaged_from(index.next()).next().map(|(index, _)| index)
     }
 
-    /// Evicts all persisted entries and releases spare capacity.
-    #[cfg(test)]
-    pub fn release_memory(&mut self) {
-        while self.cache.front().is_some_and(|entry| entry.index <= self.persisted) {
-            self.pop_oldest();
-        }
-        self.cache.shrink_to_fit();
-        self.writes.shrink_to_fit();
-        self.runs.shrink_to_fit();
-        self.conf_changes.shrink_to_fit();
-    }
-
     fn cache_all(&mut self, entries: &[Entry]) {
         self.cache_bytes += entries.iter().map(Entry::cost).sum::<usize>();
         self.cache.extend(entries.iter().cloned());

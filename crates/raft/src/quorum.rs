@@ -21,7 +21,7 @@ pub enum Tally {
 
 /// Returns the largest value that a majority of `voters` has reached, or `u64::MAX` if there are no
 /// voters.
-pub fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64 {
+fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64 {
     /// Number of voters handled without allocating. Practical clusters have no more.
     const ON_STACK: usize = 9;
     if voters.is_empty() {
@@ -56,7 +56,7 @@ pub fn holds(conf: &ConfState, is: impl Fn(NodeId) -> bool) -> bool {
 }
 
 /// Counts the votes of one set of voters. `vote` returns `None` for a voter that has not replied.
-pub fn majority_tally(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> Tally {
+fn majority_tally(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> Tally {
     if voters.is_empty() {
         return Tally::Won;
     }

@@ -12,7 +12,7 @@
 
 use super::TlsOptions;
 use super::certificate::CertificateSummary;
-use super::material::{Load, Material, read, read_again, read_with};
+use super::material::{Load, Material, from_disk, read, read_again};
 use super::verify::Rules;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
@@ -44,14 +44,14 @@ impl Files {
     /// Loads all files for the first time. An error names the file.
     pub fn open(options: &TlsOptions) -> Result<Files, String> {
         let stamp = stamp(options);
-        let active = Arc::new(ActiveConfig::new(options, read(options)?));
+        let active = Arc::new(ActiveConfig::new(options, read(options, &from_disk)?));
         let state = Mutex::new(State { stamp, active, errors: Vec::new() });
         Ok(Files { options: options.clone(), state })
     }
 
     /// Like `open`, but `load` supplies the files' contents, which never change.
     pub fn fixed(options: &TlsOptions, load: Load<'_>) -> Result<Files, String> {
-        let active = Arc::new(ActiveConfig::new(options, read_with(options, load)?));
+        let active = Arc::new(ActiveConfig::new(options, read(options, load)?));
         let options = TlsOptions::default();
         let state = Mutex::new(State { stamp: stamp(&options), active, errors: Vec::new() });
         Ok(Files { options, state })

@@ -44,12 +44,8 @@ impl Material {
 /// Returns a file's contents.
 pub type Load<'a> = &'a dyn Fn(&Path) -> Result<Vec<u8>, String>;
 
-/// Reads all files. An error names the file.
-pub fn read(options: &TlsOptions) -> Result<Material, String> {
-    read_with(options, &from_disk)
-}
-
-pub fn read_with(options: &TlsOptions, load: Load<'_>) -> Result<Material, String> {
+/// Reads all files with `load`. An error names the file.
+pub fn read(options: &TlsOptions, load: Load<'_>) -> Result<Material, String> {
     let (server, client) = pairs(options, load)?;
     let revoked = revoked(options, load)?;
     let trusted = options.trusted_ca_file.as_deref().map(|path| trusted(path, load)).transpose()?;
@@ -74,7 +70,8 @@ pub fn read_again(options: &TlsOptions, previous: &Material) -> (Material, Vec<S
     (Material { server, client, trusted, system: OnceLock::new(), revoked }, errors)
 }
 
-fn from_disk(path: &Path) -> Result<Vec<u8>, String> {
+/// The `Load` that reads the real file system.
+pub fn from_disk(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
 }
 

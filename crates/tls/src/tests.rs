@@ -206,7 +206,7 @@ fn a_revocation_list_yields_every_serial_number() {
 #[test]
 fn accepted_chains_are_cached_until_they_expire() {
     let (ca, options) = (Subject::ca("ca"), TlsOptions::default());
-    let mut material = material::read(&options).expect("there are no files");
+    let mut material = material::read(&options, &material::from_disk).expect("there are no files");
     material.trusted = Some([ca.self_signed()].into());
     let rules = Rules::new(&options, material);
     let check = |leaf: &Certificate, at| {

@@ -47,7 +47,7 @@ fn slices_are_validated() {
 fn terms_are_known_without_entries() {
     let mut log = log_of(&[1, 1, 4, 4, 6]);
     assert!(log.persist(Term(6), at(5)));
-    log.release_memory();
+    log.shrink();
     log.check();
     let terms: Vec<_> = (0..7).map(|i| log.term(at(i)).map(|t| t.0)).collect();
     assert_eq!(terms, [Some(0), Some(1), Some(1), Some(4), Some(4), Some(6), None]);
@@ -227,7 +227,7 @@ proptest! {
                     let to = (log.start().0.0 + n).min(log.persisted().0);
                     log.trim(at(to));
                 }
-                Op::Release => log.release_memory(),
+Op::Release => log.shrink(),
             }
             log.check();
             prop_assert_eq!(log.last().0 as usize, model.len() - 1);

@@ -2,8 +2,8 @@
 
 /// A fieldless enum whose variants each have a one-byte tag.
 pub trait Numbered: Copy + 'static {
-    /// All variants, if `numbered!` has implemented the trait.
-    const ALL: &'static [Self] = &[];
+    /// All variants.
+    const ALL: &'static [Self];
     /// Returns this variant's tag.
     fn number(self) -> u8;
     /// Returns the variant with this tag, if there is one.
