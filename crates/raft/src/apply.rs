@@ -23,6 +23,7 @@ pub struct Apply {
     /// The entries that were passed to the state machine and are not applied yet, counted in
     /// batches for flow control. They cover the indexes `applied + 1 ..= handed_out`.
     out: Window,
+    /// Whether an `Effect::ReadEntries` is waiting for its answer.
     reading: bool,
 }
 
@@ -80,14 +81,14 @@ impl Apply {
         fx: &mut Effects,
     ) {
         self.reading = false;
-        let wanted = from == self.handed_out.next()
+
+        let is_usable = from == self.handed_out.next()
             && entries.last().is_some_and(|entry| entry.index <= commit)
             && log.contains_entries(from, &entries);
-        if !wanted {
-            probe("raft/apply-read-discarded");
-        }
-        if wanted {
+        if is_usable {
             self.hand_out(entries, fx);
+        } else {
+            probe("raft/apply-read-discarded");
         }
     }
 
@@ -102,6 +103,7 @@ impl Apply {
         if index <= self.applied {
             return false;
         }
+
         self.applied = index;
         self.out.free(index);
         true

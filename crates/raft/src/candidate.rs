@@ -66,23 +66,23 @@ pub fn on_pre_vote(
     (last_index, last_term): (LogIndex, Term),
     fx: &mut Effects,
 ) {
-    let free = term > common.term()
-        || common.vote() == from
-        || common.vote().is_none() && common.leader.is_none();
+    // The vote of a later term is always free, because this replica has not entered that term.
+    let free = term > common.term() || may_vote_for(common, from);
     let granted = free && common.log.is_up_to_date(last_index, last_term);
     note_vote(granted, from, term, true, fx);
-    // A grant carries the requested term, and a rejection carries our own.
-    let answer_term = if granted { term } else { common.term() };
-    let body = MessageBody::PreVoteReply { granted };
     if free && !granted {
         probe("raft/pre-vote-refused-for-log");
     }
-    if answer_term.0 == 0 {
+
+    // A grant carries the requested term, and a rejection carries our own.
+    let answer_term = if granted { term } else { common.term() };
+    if answer_term == Term::ZERO {
         // This is a rejection, and our term is still 0. Send nothing, because peers drop a reply
         // with term 0.
         return;
     }
-    common.send_in_term(from, answer_term, body, fx);
+
+    common.send_in_term(from, answer_term, MessageBody::PreVoteReply { granted }, fx);
     send_commit(common, from, last_index, fx);
 }
 
@@ -106,9 +106,11 @@ pub fn send_commit(common: &Common, to: NodeId, last: LogIndex, fx: &mut Effects
 
 /// Answers a vote request for the current term.
 pub fn on_vote(common: &mut Common, from: NodeId, last: (LogIndex, Term), fx: &mut Effects) {
-    let free = common.vote() == from || common.vote().is_none() && common.leader.is_none();
-    let granted = free && common.log.is_up_to_date(last.0, last.1);
+    let (last_index, last_term) = last;
+    let free = may_vote_for(common, from);
+    let granted = free && common.log.is_up_to_date(last_index, last_term);
     note_vote(granted, from, common.term(), false, fx);
+
     if !free {
         probe("raft/vote-refused-as-cast");
     }
@@ -118,15 +120,25 @@ pub fn on_vote(common: &mut Common, from: NodeId, last: (LogIndex, Term), fx: &m
     if common.log.first_damaged_after(common.commit()).is_some() {
         probe("raft/vote-with-damaged-log");
     }
+
     if granted {
         probe("raft/vote-granted");
         common.vote_for(from, fx);
         common.reset_election_timer();
     }
+
+    // The reply waits for the disk. Otherwise this replica could crash, forget its vote, and vote
+    // for another candidate in the same term.
     common.send_once_persisted(from, MessageBody::VoteReply { granted }, fx);
     if !granted {
-        send_commit(common, from, last.0, fx);
+        send_commit(common, from, last_index, fx);
     }
+}
+
+/// Returns whether this replica's vote in the current term can go to `candidate`. Repeating a vote
+/// is harmless, and a first vote is of no use once the term has a leader.
+fn may_vote_for(common: &Common, candidate: NodeId) -> bool {
+    common.vote() == candidate || (common.vote().is_none() && common.leader.is_none())
 }
 
 fn note_vote(granted: bool, to: NodeId, term: Term, pre: bool, fx: &mut Effects) {

@@ -49,6 +49,7 @@ pub struct Common {
     pub is_suspended: bool,
     /// The last entry that may be emitted for applying, while the host has set a limit.
     pub apply_limit: Option<LogIndex>,
+    /// The value that the host last passed to `Replica::set_disk_wait`.
     pub disk_wait: DiskWait,
 }
 
@@ -60,6 +61,7 @@ impl Common {
             config.election_ticks > config.heartbeat_ticks,
             "a follower must hear a heartbeat within an election timeout"
         );
+
         let mut log = Log::new(
             boot.start,
             boot.last,
@@ -68,6 +70,7 @@ impl Common {
             config.bounds.log_cache_bytes_max,
         );
         log.conf_change_decided(boot.applied);
+
         assert!(boot.start.0 <= boot.applied, "the log starts after what is applied");
         assert!(boot.applied <= boot.last, "the store is ahead of the log");
         assert!(
@@ -76,11 +79,13 @@ impl Common {
             log.last_term(),
             boot.hard.term
         );
+
         // The commit index on disk may be out of step with the state machine and the log, so clamp
         // it: applied entries are certainly committed, and the commit index cannot go past the end
         // of the log.
         let commit = boot.hard.commit.max(boot.applied).min(boot.last);
         let hard = HardState { commit, ..boot.hard };
+
         let mut common = Common {
             prng: Prng::stream(config.seed, "raft election timeout"),
             apply: Apply::new(boot.applied),
@@ -109,12 +114,15 @@ impl Common {
     pub fn id(&self) -> NodeId {
         self.config.id
     }
+
     pub fn term(&self) -> Term {
         self.hard.term
     }
+
     pub fn vote(&self) -> NodeId {
         self.hard.vote
     }
+
     pub fn commit(&self) -> LogIndex {
         self.hard.commit
     }
@@ -124,6 +132,11 @@ impl Common {
     pub fn applicable(&self) -> LogIndex {
         let damaged = self.log.first_damaged_after(self.apply.handed_out());
         damaged.map_or(self.commit(), |index| self.commit().min(index.prev()))
+    }
+
+    /// Returns `index`, or the host's `apply_limit` if that is lower.
+    pub fn within_apply_limit(&self, index: LogIndex) -> LogIndex {
+        self.apply_limit.map_or(index, |limit| limit.min(index))
     }
 
     pub fn is_voter(&self, id: NodeId) -> bool {
@@ -179,6 +192,7 @@ impl Common {
         if index <= self.hard.commit {
             return false;
         }
+
         assert!(index <= self.log.last(), "commit {index} is beyond the log {}", self.log.last());
         self.hard.commit = index;
         true

@@ -45,6 +45,7 @@ pub fn changed(conf: &ConfState, change: &ConfChange) -> Result<ConfState, ConfC
     } else {
         simple(conf, change)?
     };
+
     check(&next).expect("a change of a sound configuration yields a sound one");
     Ok(next)
 }
@@ -52,9 +53,10 @@ pub fn changed(conf: &ConfState, change: &ConfChange) -> Result<ConfState, ConfC
 fn simple(conf: &ConfState, change: &ConfChange) -> Result<ConfState, ConfChangeError> {
     let mut next = conf.clone();
     edit(&mut next, change)?;
-    let moved = next.voters.iter().filter(|id| !conf.voters.contains(id)).count()
-        + conf.voters.iter().filter(|id| !next.voters.contains(id)).count();
-    if moved > 1 {
+
+    let added = next.voters.iter().filter(|id| !conf.voters.contains(id)).count();
+    let removed = conf.voters.iter().filter(|id| !next.voters.contains(id)).count();
+    if added + removed > 1 {
         return Err(ConfChangeError::TooManyVoters);
     }
     Ok(next)
@@ -64,6 +66,7 @@ fn enter(conf: &ConfState, change: &ConfChange) -> Result<ConfState, ConfChangeE
     if conf.voters.is_empty() {
         return Err(ConfChangeError::NoVoters);
     }
+
     let mut next = conf.clone();
     next.voters_outgoing = conf.voters.clone();
     next.auto_leave = change.auto_leave;
@@ -75,6 +78,7 @@ fn leave(conf: &ConfState) -> Result<ConfState, ConfChangeError> {
     if !conf.is_joint() {
         return Err(ConfChangeError::NotJoint);
     }
+
     let mut next = conf.clone();
     next.voters_outgoing.clear();
     for id in std::mem::take(&mut next.learners_next) {
@@ -91,6 +95,7 @@ fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError
         if id.is_none() {
             return Err(ConfChangeError::NoNode);
         }
+
         match kind {
             ConfChangeKind::AddVoter => {
                 remove(&mut conf.learners, id);
@@ -99,6 +104,8 @@ fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError
             }
             ConfChangeKind::AddLearner => {
                 remove(&mut conf.voters, id);
+
+                // An outgoing voter still votes, so it cannot be a learner yet.
                 if conf.voters_outgoing.contains(&id) {
                     insert(&mut conf.learners_next, id);
                 } else {
@@ -112,6 +119,7 @@ fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError
             }
         }
     }
+
     if conf.voters.is_empty() { Err(ConfChangeError::NoVoters) } else { Ok(()) }
 }
 
@@ -123,14 +131,18 @@ pub fn check(conf: &ConfState) -> Result<(), &'static str> {
             "a member list in the Raft configuration is not sorted by ID or has duplicates",
         );
     }
+
+    // The lists are sorted, so ID 0 can only be the first.
     if lists.iter().any(|list| list.first().is_some_and(|id| id.is_none())) {
         return Err("a member has no id");
     }
+
     if conf.voters.is_empty() && conf.is_joint() {
         return Err("the joint Raft configuration has old voters but no new voters");
     }
-    let voter = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
-    if conf.learners.iter().any(voter) {
+
+    let is_voter = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
+    if conf.learners.iter().any(is_voter) {
         return Err("a learner votes");
     }
     if conf.learners_next.iter().any(|id| !conf.voters_outgoing.contains(id)) {
@@ -141,6 +153,7 @@ pub fn check(conf: &ConfState) -> Result<(), &'static str> {
     if conf.learners_next.iter().any(|id| conf.voters.contains(id)) {
         return Err("a learner-to-be stays a voter");
     }
+
     if conf.auto_leave && !conf.is_joint() {
         return Err("nothing to leave");
     }

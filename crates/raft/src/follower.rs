@@ -18,6 +18,7 @@ use bytes::Bytes;
 pub struct Follower {
     /// Local read-index requests that were forwarded to the leader and await its reply.
     pub forwarded: Forwarded,
+    /// The newest pre-vote request that was ignored because the leader seemed alive.
     pub ignored: Option<Box<IgnoredPreVote>>,
     /// Whether it has granted a pre-vote since it lost its leader.
     pub has_deferred: bool,
@@ -30,7 +31,9 @@ pub struct Follower {
 pub struct IgnoredPreVote {
     pub from: NodeId,
     pub term: Term,
+    /// The index and term of the sender's last entry.
     pub last: (LogIndex, Term),
+    /// Ticks since the request arrived.
     pub ticks: u32,
 }
 
@@ -42,15 +45,20 @@ impl Follower {
     pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
         let timeout_ticks = 2 * common.config.election_ticks;
         self.forwarded.tick(timeout_ticks, |context| fx.push(Effect::ReadDropped { context }));
-        self.ignored.take_if(|request| {
+
+        if let Some(request) = &mut self.ignored {
             request.ticks += 1;
-            request.ticks >= IGNORED_TICKS_MAX
-        });
+            if request.ticks >= IGNORED_TICKS_MAX {
+                self.ignored = None;
+            }
+        }
+
         common.election_elapsed = common.election_elapsed.saturating_add(1);
         if common.election_elapsed < common.election_timeout {
             return false;
         }
         let Some(why) = common.campaign_obstacle() else { return true };
+
         // The election timeout has passed, but this replica may not campaign. Forget the
         // unresponsive leader anyway, so that requests are no longer forwarded to it.
         if common.is_voter(common.id()) {
@@ -113,8 +121,12 @@ pub fn on_append(
         probe("raft/append-ignored-while-installing");
         return;
     }
+
+    // Terms never decrease along a slice, so one that continues our log at or after the commit index
+    // cannot contradict a committed entry. Only other slices need to be searched.
     let (prev, prev_term) = slice.prev();
-    if (prev < common.commit() || !common.log.matches(prev, prev_term))
+    let continues_log = prev >= common.commit() && common.log.matches(prev, prev_term);
+    if !continues_log
         && let Some((index, _)) = slice.positions().find(|entry| contradicts(common, *entry))
     {
         // A deposed leader may send such an entry too, but cannot have committed it.
@@ -123,6 +135,7 @@ pub fn on_append(
         }
         return;
     }
+
     if prev < common.commit() {
         probe("raft/append-before-commit");
         // The append starts before our commit index: it is stale, or the leader does not know our
@@ -138,10 +151,13 @@ pub fn on_append(
     if !common.log.matches(prev, prev_term) {
         probe("raft/append-refused");
         fx.push(Effect::Note(Note::AppendRefused { leader, prev }));
+
+        // A rejection promises nothing, so it does not wait for the disk.
         let (index, term) = common.log.find_conflict_by_term(prev, prev_term);
         let reject = Some(RejectHint { index, term });
         return common.send(leader, MessageBody::AppendReply { index: prev, reject }, fx);
     }
+
     let last = slice.last();
     let (new, truncated) = common.log.merge(slice, common.commit());
     if let Some((from, last)) = truncated {
@@ -149,6 +165,7 @@ pub fn on_append(
         fx.push(Effect::Note(Note::Truncated { from, last }));
     }
     common.append(new, fx);
+
     // Past `last`, our log may differ from the leader's.
     common.commit_to(commit.min(last));
     accept(common, leader, last, fx);
@@ -157,18 +174,23 @@ pub fn on_append(
 /// Returns whether no log can have both the given entry and this replica's committed entries.
 fn contradicts(common: &Common, (index, term): (LogIndex, Term)) -> bool {
     match common.log.term(index.min(common.commit())) {
+        // Terms never decrease along a log, so a later entry cannot have an older term.
         Some(committed) if index > common.commit() => term < committed,
         Some(committed) => term != committed,
+        // The entry is trimmed, so we know only that its term was at most that of the log's start.
         None => term > common.log.start().1,
     }
 }
 
+/// Stops this replica from accepting messages, because `leader` has committed an entry at `index`
+/// that contradicts the replica's committed log.
 fn keep_apart(common: &mut Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
     probe("raft/committed-entry-contradicted");
     common.is_contradicted = true;
     fx.push(Effect::Note(Note::Contradicted { leader, index }));
 }
 
+/// Acknowledges that our log matches the leader's up to `index`, once that part is durable.
 fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
     // Do not acknowledge a damaged, uncommitted entry, because it must not count toward a quorum.
     // The leader keeps sending empty appends, so this follower can acknowledge the entry once it is
@@ -177,6 +199,7 @@ fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
         probe("raft/damaged-entry-not-acknowledged");
         return;
     }
+
     common.send_once_persisted(leader, MessageBody::AppendReply { index, reject: None }, fx);
 }
 
@@ -200,6 +223,7 @@ pub fn on_heartbeat(
         }
         common.commit_to(commit);
     }
+
     common.send(leader, MessageBody::HeartbeatReply { context }, fx);
 }
 
@@ -214,6 +238,7 @@ pub fn send_forgotten(common: &Common, fx: &mut Effects) {
 pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: &mut Effects) {
     let index = meta.index;
     let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
+
     if common.installing.is_some() {
         probe("raft/second-snapshot-ignored");
         // A snapshot is already being installed, so this offer is a repeat or comes from a new
@@ -224,6 +249,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
     if contradicts(common, (index, meta.term)) {
         return keep_apart(common, leader, index, fx);
     }
+
     if index <= common.commit() {
         probe("raft/old-snapshot-ignored");
         fx.push(ignored("not news"));
@@ -236,6 +262,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         common.commit_to(index);
         return accept(common, leader, index, fx);
     }
+
     if !meta.conf.members().contains(&common.id()) {
         probe("raft/snapshot-without-member-refused");
         fx.push(ignored("this member is not in the snapshot's member list"));
@@ -246,6 +273,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
         fx.push(ignored("this member's disk has stalled"));
         return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
     }
+
     probe("raft/snapshot-accepted");
     common.installing = Some((leader, meta.clone()));
     fx.push(Effect::InstallSnapshot { from: leader, meta });
@@ -255,6 +283,7 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
 pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut Effects) {
     let (from, requested) = common.installing.take().expect("no snapshot was asked for");
     assert_eq!(requested, meta, "another snapshot was asked for");
+
     let SnapshotMeta { index, term, conf } = meta;
     if common.log.matches(index, term) {
         probe("raft/log-kept-after-snapshot");
@@ -268,14 +297,14 @@ pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut E
         common.log.restart(index, term);
         fx.push(Effect::LogStart { index, term });
     }
+
     common.apply.restart(index);
     common.commit_to(index);
     common.conf = conf;
     fx.push(Effect::Conf(common.conf.clone()));
     fx.push(Effect::Note(Note::SnapshotInstalled { index, term }));
-    // Acknowledge to the current leader, or to the snapshot's sender if no leader is known.
-    let leader = if common.leader.is_none() { from } else { common.leader };
-    if leader != common.id() {
+
+    if let Some(leader) = snapshot_reply_recipient(common, from) {
         accept(common, leader, index, fx);
     }
 }
@@ -284,12 +313,20 @@ pub fn on_snapshot_refused(common: &mut Common, index: LogIndex, fx: &mut Effect
     let Some((from, _)) = common.installing.take_if(|(_, meta)| meta.index == index) else {
         return;
     };
+
     probe("raft/snapshot-not-installed");
     fx.push(Effect::Note(Note::SnapshotIgnored { from, index, why: "it could not be installed" }));
-    let leader = if common.leader.is_none() { from } else { common.leader };
-    if leader != common.id() {
+
+    if let Some(leader) = snapshot_reply_recipient(common, from) {
         common.send(leader, MessageBody::SnapshotRefused { index }, fx);
     }
+}
+
+/// Returns the node to which the outcome of an installation is reported: the current leader, or the
+/// snapshot's sender if no leader is known. Returns `None` if that is this node.
+fn snapshot_reply_recipient(common: &Common, sender: NodeId) -> Option<NodeId> {
+    let recipient = if common.leader.is_none() { sender } else { common.leader };
+    if recipient == common.id() { None } else { Some(recipient) }
 }
 
 #[cfg(test)]

@@ -44,7 +44,8 @@ impl<'a> Draws<'a> {
 
     /// Returns a number in `0..bound`, from as few bytes as can express it.
     pub fn below(&mut self, bound: u64) -> u64 {
-        let count = (u64::BITS - (bound - 1).leading_zeros()).div_ceil(8) as usize;
+        let bits = u64::BITS - (bound - 1).leading_zeros();
+        let count = bits.div_ceil(8) as usize;
         let (bytes, rest) = self.0.split_at(count.min(self.0.len()));
         self.0 = rest;
         bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)) % bound
@@ -79,7 +80,9 @@ struct Fuzz<'a> {
     reading: VecDeque<(ReadFor, LogIndex)>,
     wanted: VecDeque<NodeId>,
     installing: Option<SnapshotMeta>,
+    /// The replica's vote in each term, to detect a second one.
     votes: BTreeMap<Term, NodeId>,
+    /// The term of each entry that was emitted for applying, to detect its loss.
     committed: BTreeMap<LogIndex, Term>,
     led: bool,
 }
@@ -91,6 +94,8 @@ impl<'a> Fuzz<'a> {
         config.election_ticks = 3;
         config.pre_vote = draws.chance(1, 2);
         config.check_quorum = draws.chance(1, 2);
+
+        // The limits are small, so that a short input reaches them.
         config.bounds = Bounds {
             append_entries_max: 3,
             inflight_appends_max: 3,
@@ -100,6 +105,7 @@ impl<'a> Fuzz<'a> {
             reads_pending_max: 4,
             ..Bounds::default()
         };
+
         let voters = draws.between(0, 4);
         let conf = ConfState::of_voters((1..=voters).map(NodeId).collect());
         Fuzz {
@@ -147,35 +153,38 @@ impl<'a> Fuzz<'a> {
         LogIndex(self.near(center))
     }
 
+    /// Returns an index and a term, which usually match if the log has an entry at that index.
     fn place(&mut self) -> (LogIndex, Term) {
         let index = self.index();
-        let known = self.replica.log_term(index);
-        (index, known.filter(|_| self.draws.chance(4, 5)).unwrap_or_else(|| self.term()))
+        match self.replica.log_term(index) {
+            Some(term) if self.draws.chance(4, 5) => (index, term),
+            _ => (index, self.term()),
+        }
     }
 
     fn node(&mut self) -> NodeId {
         NodeId(self.draws.below(6))
     }
 
+    /// Returns entries that usually continue a log after `prev`, but may have gaps or any term.
     fn entries(&mut self, prev: LogIndex, prev_term: Term) -> Vec<Entry> {
         let (mut index, mut term) = (prev, prev_term);
-        (0..self.draws.below(5))
-            .map(|_| {
-                index = LogIndex(match self.draws.chance(1, 20) {
-                    true => self.near(index.0),
-                    false => index.0.wrapping_add(1),
-                });
-                if self.draws.chance(1, 4) {
-                    term = self.term();
-                }
-                let kind = match self.draws.below(4) {
-                    0 => EntryKind::Empty,
-                    1 => EntryKind::ConfChange,
-                    _ => EntryKind::Command,
-                };
-                Entry { term, index, kind, data: Bytes::from_static(b"data") }
-            })
-            .collect()
+        let mut entries = Vec::new();
+        for _ in 0..self.draws.below(5) {
+            let is_stray = self.draws.chance(1, 20);
+            index = LogIndex(if is_stray { self.near(index.0) } else { index.0.wrapping_add(1) });
+            if self.draws.chance(1, 4) {
+                term = self.term();
+            }
+
+            let kind = match self.draws.below(4) {
+                0 => EntryKind::Empty,
+                1 => EntryKind::ConfChange,
+                _ => EntryKind::Command,
+            };
+            entries.push(Entry { term, index, kind, data: Bytes::from_static(b"data") });
+        }
+        entries
     }
 
     fn nodes(&mut self) -> Vec<NodeId> {
@@ -196,6 +205,7 @@ impl<'a> Fuzz<'a> {
         let (index, term) = self.place();
         let flag = self.draws.chance(1, 2);
         let number = self.draws.below(6);
+
         match self.draws.below(23) {
             0 => MessageBody::PreVote { last_index: index, last_term: term },
             1 => MessageBody::PreVoteReply { granted: flag },
@@ -247,7 +257,7 @@ impl<'a> Fuzz<'a> {
             4 => {
                 let kinds =
                     [ConfChangeKind::AddVoter, ConfChangeKind::AddLearner, ConfChangeKind::Remove];
-                let kind = kinds[self.draws.below(3) as usize];
+                let kind = self.draws.pick(&kinds);
                 let changes = vec![(kind, self.node())];
                 Input::ProposeConfChange(ConfChange { changes, ..ConfChange::default() })
             }
@@ -255,9 +265,8 @@ impl<'a> Fuzz<'a> {
             6 => Input::Transfer(self.node()),
             7 => {
                 let hurry = Input::Hurry { ticks: self.draws.below(3) as u32 };
-                [Input::Campaign, Input::Rest, Input::Wake { silent_ticks: 3 }, hurry]
-                    [self.draws.below(4) as usize]
-                    .clone()
+                let inputs = [Input::Campaign, Input::Rest, Input::Wake { silent_ticks: 3 }, hurry];
+                inputs[self.draws.below(4) as usize].clone()
             }
             8 | 9 => {
                 let (term, index) = self.persisting.pop_front()?;
@@ -303,13 +312,16 @@ impl<'a> Fuzz<'a> {
         })
     }
 
+    /// Steps the replica, checks its invariants, and queues the effects that the host must answer.
     fn step(&mut self, input: Input) {
         let (term, commit) = (self.replica.term(), self.replica.commit());
         let mut fx = Effects::new();
         self.replica.step(input, &mut fx);
+
         assert!(self.replica.term() >= term, "the term fell");
         assert!(self.replica.commit() >= commit, "the commit index fell");
         self.led |= self.replica.role() == Role::Leader;
+
         for effect in fx.drain() {
             match effect {
                 Effect::SaveHardState(hard) if !hard.vote.is_none() => {
@@ -340,6 +352,7 @@ impl<'a> Fuzz<'a> {
                 _ => {}
             }
         }
+
         for (&index, &term) in self.committed.range(self.replica.log_start().0.next()..) {
             let now = self.replica.log_term(index);
             assert_eq!(now, Some(term), "what was committed at {index} is gone");

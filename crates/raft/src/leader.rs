@@ -26,6 +26,7 @@ pub enum Leadership {
 #[cfg_attr(test, derive(Clone, Hash))]
 struct Transfer {
     to: NodeId,
+    /// Ticks since the transfer began.
     elapsed: u32,
     timeout_now_sent: bool,
 }
@@ -60,6 +61,7 @@ pub(super) enum SendEmpty {
 }
 
 impl Leader {
+    /// Creates the leader's state for the current log, with `progress` for each other member.
     fn of(common: &Common, progress: impl Fn() -> Progress) -> Leader {
         let last = common.log.last();
         let me = common.id();
@@ -91,6 +93,7 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, SendEmpty::Never, fx);
+
         // An append also serves as a heartbeat, so postpone the next heartbeat. Do this only if no
         // follower has an earlier append in flight, because the new append could be stuck in a
         // queue behind the earlier one.
@@ -113,21 +116,28 @@ impl Leader {
             let reason = Dropped::Transferring;
             return fx.push(Effect::ProposalsDropped { data, reason });
         }
+
         let (term, first) = (common.term(), common.log.last().next());
         let mut entries: Vec<Entry> = data
             .into_iter()
             .zip((first.0..).map(LogIndex))
             .map(|(data, index)| Entry { term, index, kind: EntryKind::Command, data })
             .collect();
+
         let bytes_max = common.config.bounds.uncommitted_bytes_max;
         let mut bytes = self.uncommitted.bytes;
-        let fitting = entries.iter().take_while(|entry| {
+        let mut fitting = 0;
+        for entry in &entries {
             // Accept a proposal of any size if nothing else is uncommitted.
-            let alone = bytes == 0;
+            let is_alone = bytes == 0;
             bytes = bytes.saturating_add(entry.cost());
-            alone || bytes <= bytes_max
-        });
-        let rest = entries.split_off(fitting.count());
+            if !is_alone && bytes > bytes_max {
+                break;
+            }
+            fitting += 1;
+        }
+        let rest = entries.split_off(fitting);
+
         if !entries.is_empty() {
             self.append(common, entries, fx);
         }
@@ -190,14 +200,17 @@ impl Leader {
                 self.peers.insert(id, Progress::new(common.log.last(), true).into());
             }
         }
+
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
             probe("raft/transfer-target-removed");
             self.abort_transfer(fx);
         }
+
         // Recompute the commit index, because a quorum of the new configuration may already hold
         // more entries. Then replicate, which also sends new members their first probe.
         self.maybe_commit(common, fx);
         self.replicate_to_all(common, SendEmpty::ForCommit, fx);
+
         if !common.is_voter(common.id()) {
             probe("raft/leader-removed");
             return Leadership::Ended("no longer a voter");
@@ -209,6 +222,7 @@ impl Leader {
     pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> Leadership {
         common.election_elapsed += 1;
         self.heartbeat_elapsed += 1;
+
         if let Some(transfer) = &mut self.transfer {
             transfer.elapsed += 1;
             if transfer.elapsed >= common.config.election_ticks {
@@ -218,6 +232,7 @@ impl Leader {
                 self.abort_transfer(fx);
             }
         }
+
         if common.election_elapsed >= common.config.election_ticks {
             common.election_elapsed = 0;
             if common.config.check_quorum && !self.is_quorum_active(common) {
@@ -234,11 +249,13 @@ impl Leader {
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
+
             // All peers were just marked inactive, and the host avoids inactive peers when it picks
             // the target of a leadership transfer. Send a heartbeat now, so that their replies mark
             // them active again.
             self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
+
         if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
             self.heartbeat(common, fx);
         }
@@ -251,8 +268,11 @@ impl Leader {
         if self.transfer.is_some() || common.conf.auto_leave || !self.is_streaming(common) {
             return 0;
         }
-        let to_check = common.config.election_ticks.saturating_sub(common.election_elapsed + 1);
-        to_check.min(common.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed + 1))
+
+        let config = &common.config;
+        let before_quorum_check = config.election_ticks.saturating_sub(common.election_elapsed + 1);
+        let before_heartbeat = config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed + 1);
+        before_quorum_check.min(before_heartbeat)
     }
 
     fn is_quorum_active(&self, common: &Common) -> bool {
@@ -266,12 +286,14 @@ impl Leader {
     /// number (context) of the round of heartbeats that confirms them.
     fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
         self.heartbeat_elapsed = 0;
+
         // Queued reads normally wait until a quorum has answered the previous round of heartbeats.
         // That round may have been lost, so start a round for the queued reads now. Replies to the
         // new round also confirm the reads of the previous one.
         if self.reads.has_waiting() && self.knows_all_commits(common) {
             self.reads.begin_round(common.commit());
         }
+
         let context = self.reads.heartbeat_context();
         for (&id, peer) in &self.peers {
             // Cap the commit index at the match index, past which the follower's log may differ
@@ -295,18 +317,24 @@ impl Leader {
     /// term. An entry from an earlier term can be overwritten even when a majority has it (paper
     /// 5.4.2, figure 8). Returns true if the commit index advanced.
     fn maybe_commit(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
-        let (me, own) = (common.id(), common.log.persisted());
+        let me = common.id();
+        let own = common.log.persisted();
         let reached = LogIndex(quorum::reached(&common.conf, |id| match self.peers.get(&id) {
-            Some(peer) => peer.quorum_acks().0.0,
+            Some(peer) => {
+                let (matched, _) = peer.quorum_acks();
+                matched.0
+            }
             None if id == me => own.0,
             None => 0,
         }));
+
         if reached <= common.commit() || common.log.term(reached) != Some(common.term()) {
             if reached > common.commit() {
                 probe("raft/earlier-term-not-committed");
             }
             return false;
         }
+
         debug_assert!(reached >= self.first, "an earlier term's entry is committed by counting");
         common.commit_to(reached);
         self.uncommitted.free(reached);
@@ -328,7 +356,7 @@ impl Leader {
     /// It relies on that once `first` is overdue, as when its followers have no disk space for it.
     fn knows_all_commits(&self, common: &Common) -> bool {
         common.commit() >= self.first
-            || self.is_first_overdue && common.commit().next() == self.first
+            || (self.is_first_overdue && common.commit().next() == self.first)
     }
 
     pub fn read_index(&mut self, common: &mut Common, read: Read, fx: &mut Effects) {
@@ -356,6 +384,7 @@ impl Leader {
     ) -> bool {
         let follows = self.peers.get(&from).is_some_and(|peer| !peer.is_suspect);
         let is_known = |id| id == common.id() || id == from && follows;
+
         let answers = self.knows_all_commits(common) && quorum::holds(&common.conf, is_known);
         if answers {
             let index = common.commit();
@@ -377,13 +406,20 @@ impl Leader {
                 if common.commit() < self.first {
                     probe("raft/read-before-first-commit");
                 }
+
+                // A lone voter is a quorum by itself, and confirms the round below without heartbeats.
                 self.reads.begin_round(common.commit());
-                if common.conf.voters != [me] || common.conf.is_joint() {
+                let is_only_voter = common.conf.voters == [me] && !common.conf.is_joint();
+                if !is_only_voter {
                     return self.heartbeat(common, fx);
                 }
             }
+
             let confirmed = quorum::reached(&common.conf, |id| match self.peers.get(&id) {
-                Some(peer) => peer.quorum_acks().1,
+                Some(peer) => {
+                    let (_, context) = peer.quorum_acks();
+                    context
+                }
                 None if id == me => u64::MAX,
                 None => 0,
             });
@@ -395,34 +431,44 @@ impl Leader {
                     common.send(read.from, MessageBody::ReadIndexReply { context, index }, fx);
                 }
             });
+
+            // Queued reads wait for the round in flight, so that they can share the next one.
             if self.reads.is_round_in_flight() {
                 return;
             }
         }
     }
 
+    /// Starts a leadership transfer to `to`, in place of any other. A transfer to the leader itself
+    /// only aborts the running one.
     pub fn transfer(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
-        let why = if to == common.id() {
-            if self.transfer.is_some() {
-                return self.abort_transfer(fx);
-            }
-            "it leads already"
+        if to == common.id() && self.transfer.is_some() {
+            return self.abort_transfer(fx);
+        }
+
+        let refusal = if to == common.id() {
+            Some("it leads already")
         } else if !common.is_voter(to) {
-            "not a voter"
+            Some("not a voter")
         } else if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
-            "under way already"
+            Some("under way already")
         } else {
-            probe("raft/transfer-begun");
-            self.abort_transfer(fx);
-            fx.push(Effect::Note(Note::TransferStarted { to }));
-            self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
-            self.send_timeout_now_if_ready(common, to, fx);
-            if let Some(peer) = self.peers.get_mut(&to) {
-                Leader::replicate(peer, to, common, SendEmpty::Never, fx);
-            }
-            return;
+            None
         };
-        fx.push(Effect::Note(Note::TransferRefused { to, why }));
+        if let Some(why) = refusal {
+            return fx.push(Effect::Note(Note::TransferRefused { to, why }));
+        }
+
+        probe("raft/transfer-begun");
+        self.abort_transfer(fx);
+        fx.push(Effect::Note(Note::TransferStarted { to }));
+        self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
+
+        // A target that lacks entries gets `TimeoutNow` later, when it has acknowledged them.
+        self.send_timeout_now_if_ready(common, to, fx);
+        if let Some(peer) = self.peers.get_mut(&to) {
+            Leader::replicate(peer, to, common, SendEmpty::Never, fx);
+        }
     }
 
     /// Sends `TimeoutNow` to the transfer's target once it has the whole log, so that it campaigns
@@ -433,10 +479,11 @@ impl Leader {
         to: NodeId,
         fx: &mut Effects,
     ) {
-        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.timeout_now_sent)
-        else {
+        let Some(transfer) = &mut self.transfer else { return };
+        if transfer.to != to || transfer.timeout_now_sent {
             return;
-        };
+        }
+
         if self.peers.get(&to).is_some_and(|peer| peer.matched == common.log.last()) {
             probe("raft/transfer-target-ready");
             transfer.timeout_now_sent = true;
@@ -457,13 +504,17 @@ impl Leader {
     /// Returns true if every follower for which `is_present` holds has the whole log, and no read,
     /// transfer or commit is pending.
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
-        let is_served = |id: NodeId, peer: &Progress| match is_present(id) {
-            true => peer.is_caught_up(common.log.last()),
+        let is_served = |id: NodeId, peer: &Progress| {
+            if is_present(id) {
+                return peer.is_caught_up(common.log.last());
+            }
+
             // The host may have pinned a snapshot for this unreachable follower. Only a tick
             // releases that snapshot, so the leader must not quiesce while the follower is in
             // `Snapshot` state.
-            false => peer.state() != PeerState::Snapshot,
+            peer.state() != PeerState::Snapshot
         };
+
         self.reads.is_empty()
             && self.transfer.is_none()
             && !common.conf.auto_leave
@@ -478,9 +529,13 @@ impl Leader {
     pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
             |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();
-        self.peers.values().all(|peer| is_plain(peer)).then(|| (self.first, self.reads.newest()))
+        if !self.peers.values().all(|peer| is_plain(peer)) {
+            return None;
+        }
+        Some((self.first, self.reads.newest()))
     }
 
+    /// Rebuilds a leader from `evicted_state`. It was evicted only with all followers caught up.
     pub fn from_evicted_state(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
         let last = common.log.last();
         let caught_up = || Progress {

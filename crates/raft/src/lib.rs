@@ -192,30 +192,25 @@
 
 #![deny(missing_docs)]
 
-mod replica;
-mod validate;
-
-mod common;
-
-mod follower;
-
-mod candidate;
-
-mod leader;
-mod replication;
-
 mod apply;
 pub mod buggify;
+mod candidate;
+mod common;
 pub mod conf_change;
+mod follower;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;
+mod leader;
 mod log;
 mod note;
 pub mod probes;
 mod progress;
 pub mod quorum;
 mod read_index;
+mod replica;
+mod replication;
 pub mod types;
+mod validate;
 
 #[cfg(test)]
 mod tests;
@@ -634,6 +629,7 @@ impl Effects {
     pub fn new() -> Effects {
         Effects::default()
     }
+
     /// Adds an effect, merging it with the previous one where possible: a newer hard state replaces
     /// an older one, and contiguous `Append`s or `Apply`s are joined.
     #[inline(always)]
@@ -647,21 +643,25 @@ impl Effects {
             _ => self.0.push(effect),
         }
     }
+
     /// Removes and returns all effects, oldest first.
     #[inline]
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.0.drain(..)
     }
+
     /// Iterates over the effects, oldest first.
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }
+
     /// Returns true if there are no effects.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
+/// Returns whether `new` begins right after the end of `old`.
 fn follows(old: &[Entry], new: &[Entry]) -> bool {
     match (old.last(), new.first()) {
         (Some(last), Some(first)) => last.index.next() == first.index,

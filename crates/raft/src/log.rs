@@ -42,6 +42,7 @@ impl LogSlice {
                  both be 0 or both be nonzero",
             );
         }
+
         let (mut index, mut newest) = prev;
         for entry in &entries {
             if index.0.checked_add(1) != Some(entry.index.0) {
@@ -52,18 +53,23 @@ impl LogSlice {
             }
             (index, newest) = (entry.index, entry.term);
         }
+
+        // Terms do not decrease, so only the last one can exceed the sender's.
         if newest > term {
             return Err("an entry newer than its sender");
         }
         Ok(LogSlice { prev, entries })
     }
+
     pub fn prev(&self) -> (LogIndex, Term) {
         self.prev
     }
+
     /// Returns the index and term of the preceding entry, and of each entry in the slice.
     pub fn positions(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         [self.prev].into_iter().chain(self.entries.iter().map(|entry| (entry.index, entry.term)))
     }
+
     pub fn last(&self) -> LogIndex {
         self.entries.last().map_or(self.prev.0, |entry| entry.index)
     }
@@ -141,6 +147,7 @@ impl Log {
         assert!(runs.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1), "term runs ascend");
         assert!(runs.first().is_none_or(|run| run.1 >= start.1), "terms decrease at the start");
         assert!(runs.last().is_none_or(|run| run.0 <= last), "a term run after the log's end");
+
         let mut log = Log {
             start,
             last,
@@ -155,12 +162,13 @@ impl Log {
             damaged: BTreeMap::new(),
             unloaded_through: tail.first().map_or(last, |entry| entry.index.prev()),
         };
-        let seen = log.unloaded_through;
-        for (entry, index) in tail.iter().zip(seen.0 + 1..) {
+
+        for (entry, index) in tail.iter().zip(log.unloaded_through.0 + 1..) {
             assert_eq!(entry.index.0, index, "a gap in the log's tail");
             assert_eq!(log.term(entry.index), Some(entry.term), "the tail and the term runs");
         }
         assert_eq!(tail.last().map_or(last, |entry| entry.index), last, "the tail ends the log");
+
         let changes = tail.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
         log.conf_changes.extend(changes.map(|entry| entry.index));
         log.cache_all(&tail);
@@ -172,20 +180,25 @@ impl Log {
     pub fn start(&self) -> (LogIndex, Term) {
         self.start
     }
+
     pub fn last(&self) -> LogIndex {
         self.last
     }
+
     /// Returns the first index and the term of each run of entries with the same term.
     pub fn runs(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.runs.iter().copied()
     }
+
     pub fn last_term(&self) -> Term {
         self.last_term
     }
+
     /// Returns the index up to which the log is known to be durable.
     pub fn persisted(&self) -> LogIndex {
         self.persisted
     }
+
     #[cfg(test)]
     pub fn cache_bytes(&self) -> usize {
         self.cache_bytes
@@ -203,6 +216,8 @@ impl Log {
         if index == self.start.0 {
             return Some(self.start.1);
         }
+
+        // Most lookups are in the newest run, which needs no search.
         match self.runs.back() {
             Some(run) if run.0 <= index => Some(run.1),
             _ => {
@@ -230,6 +245,7 @@ impl Log {
         if index <= self.start.0 {
             return self.start;
         }
+
         let after = self.runs.partition_point(|run| run.0 <= index);
         for &(first, run_term) in self.runs.range(..after).rev() {
             if run_term <= term {
@@ -246,14 +262,18 @@ impl Log {
         assert!(self.start.0 < from, "entry {from} is trimmed");
         assert!(from <= to, "an empty range from {from}");
         assert!(to <= self.last, "entry {to} is not in the log");
+
         let first = self.cache_first();
         if from < first {
             return Found::Older { to: to.min(first.prev()) };
         }
+
         let skip = (from.0 - first.0) as usize;
         let take = (to.0 - from.0 + 1).min(count_max.max(1) as u64) as usize;
-        let mut bytes = 0_usize;
+
+        // Each entry costs at least 32 bytes (`Entry::cost`), which limits how many can fit.
         let mut entries = Vec::with_capacity(take.min(bytes_max / 32 + 1));
+        let mut bytes = 0_usize;
         for entry in self.cache.range(skip..skip + take) {
             bytes = bytes.saturating_add(entry.cost());
             if bytes > bytes_max && !entries.is_empty() {
@@ -267,11 +287,10 @@ impl Log {
     /// Returns true if `entries`, which were read back from the WAL, still match the log from
     /// `from` on.
     pub fn contains_entries(&self, from: LogIndex, entries: &[Entry]) -> bool {
-        self.start.0 < from
-            && entries
-                .iter()
-                .zip(from.0..)
-                .all(|(e, index)| e.index.0 == index && self.matches(e.index, e.term))
+        let is_in_log = |(entry, index): (&Entry, u64)| {
+            entry.index.0 == index && self.matches(entry.index, entry.term)
+        };
+        self.start.0 < from && entries.iter().zip(from.0..).all(is_in_log)
     }
 
     /// Returns the index of the oldest cached entry, or `last + 1` if the cache is empty.
@@ -282,20 +301,21 @@ impl Log {
     /// Appends `entries` to the end of the log.
     pub fn append(&mut self, entries: impl AsRef<[Entry]>) {
         let entries = entries.as_ref();
-        let mut previous = (self.last, self.last_term());
         for entry in entries {
-            assert_eq!(entry.index, previous.0.next(), "the log has no gaps");
-            assert!(entry.term >= previous.1, "terms never decrease along the log");
-            if self.runs.is_empty() || entry.term > previous.1 {
+            assert_eq!(entry.index, self.last.next(), "the log has no gaps");
+            assert!(entry.term >= self.last_term, "terms never decrease along the log");
+
+            if self.runs.is_empty() || entry.term > self.last_term {
                 self.runs.push_back((entry.index, entry.term));
             }
             if entry.kind == EntryKind::ConfChange {
                 self.conf_changes.push_back(entry.index);
             }
             self.record_write(entry.index, entry.term);
-            previous = (entry.index, entry.term);
+            self.last = entry.index;
+            self.last_term = entry.term;
         }
-        (self.last, self.last_term) = previous;
+
         self.cache_all(entries);
         self.evict(self.cache_bytes_max);
     }
@@ -312,9 +332,13 @@ impl Log {
         keep: LogIndex,
     ) -> (Vec<Entry>, Option<(LogIndex, LogIndex)>) {
         assert!(self.matches(slice.prev.0, slice.prev.1), "the slice does not fit the log");
+
+        // Entries that the log already has are skipped and not replaced. Otherwise a delayed append
+        // would truncate later entries, which may have been acknowledged.
         let mut entries = slice.entries;
         let known = entries.iter().take_while(|e| self.matches(e.index, e.term)).count();
         entries.drain(..known);
+
         let truncated = match entries.first() {
             Some(first) if first.index <= self.last => {
                 assert!(first.index > keep, "a committed entry ({keep}) would be truncated");
@@ -330,24 +354,29 @@ impl Log {
     /// Removes everything from `from` on.
     pub fn truncate(&mut self, from: LogIndex) {
         assert!(self.start.0 < from && from <= self.last, "truncating at {from}");
+
         while self.runs.back().is_some_and(|run| run.0 >= from) {
             self.runs.pop_back();
         }
         self.last_term = self.runs.back().map_or(self.start.1, |run| run.1);
+
         while let Some(entry) = self.cache.back()
             && entry.index >= from
         {
             self.cache_bytes -= entry.cost();
             self.cache.pop_back();
         }
+
         while self.conf_changes.back().is_some_and(|index| *index >= from) {
             self.conf_changes.pop_back();
         }
         self.unloaded_through = self.unloaded_through.min(from.prev());
+
         if self.first_damaged_after(from.prev()).is_some() {
             probe("raft/damaged-entry-truncated");
         }
         self.damaged.retain(|index, _| *index < from);
+
         self.last = from.prev();
         self.persisted = self.persisted.min(self.last);
     }
@@ -377,10 +406,13 @@ impl Log {
     ///
     /// Returns false if the report matches no outstanding write.
     pub fn persist(&mut self, term: Term, index: LogIndex) -> bool {
-        let fits = |w: &Write| w.from <= index && index <= w.last && w.term == term;
-        let Some(at) = self.writes.iter().position(fits) else {
+        let has_entry =
+            |write: &Write| write.from <= index && index <= write.last && write.term == term;
+        let Some(at) = self.writes.iter().position(has_entry) else {
             return false;
         };
+
+        // Writes reach the disk in order, so the earlier ones are complete too.
         self.writes.drain(..at);
         let write = &mut self.writes[0];
         if write.last == index {
@@ -388,11 +420,14 @@ impl Log {
         } else {
             write.from = index.next();
         }
-        let replaced = self.writes.iter().map(|w| w.from.prev()).min();
-        let through = replaced.map_or(index, |bound| bound.min(index)).min(self.last);
+
+        // The outstanding writes will replace whatever the disk holds from their first index on.
+        let unaffected = self.writes.iter().map(|write| write.from.prev()).min();
+        let through = unaffected.map_or(index, |bound| bound.min(index)).min(self.last);
         if through < index {
             probe("raft/replaced-write-not-counted");
         }
+
         self.persisted = self.persisted.max(through);
         self.evict(self.cache_bytes_max);
         true
@@ -405,9 +440,12 @@ impl Log {
             return false;
         }
         assert!(index <= self.persisted, "trimming what the disk does not hold yet");
+
         let term = self.term(index).expect("a persisted entry has a term");
         self.start = (index, term);
         self.damaged.retain(|damaged, _| *damaged > index);
+
+        // The runs must begin exactly at the first remaining entry.
         let first = index.next();
         while self.runs.get(1).is_some_and(|run| run.0 <= first) {
             self.runs.pop_front();
@@ -417,6 +455,7 @@ impl Log {
         } else if let Some(run) = self.runs.front_mut() {
             run.0 = run.0.max(first);
         }
+
         while let Some(entry) = self.cache.front()
             && entry.index <= index
         {
@@ -428,15 +467,19 @@ impl Log {
     /// Discards the whole log, which continues after a snapshot at the given entry.
     pub fn restart(&mut self, index: LogIndex, term: Term) {
         assert!(index > self.start.0, "a snapshot after the log's start");
+
         self.start = (index, term);
-        (self.last, self.last_term) = (index, term);
+        self.last = index;
+        self.last_term = term;
         self.persisted = index;
+
         self.runs.clear();
         self.cache.clear();
         self.cache_bytes = 0;
         self.conf_changes.clear();
         self.damaged.clear();
         self.unloaded_through = LogIndex::ZERO;
+
         // WAL writes from before the snapshot may still be pending, and the host will report them
         // as durable. Such a report must not be mistaken for one about a later entry with the same
         // index and term. So queue an empty write after the old writes, which tells `persist` that

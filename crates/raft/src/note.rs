@@ -253,12 +253,12 @@ impl Note {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pre = |pre: &bool| if *pre { "pre-" } else { "" };
+        let prefix = |pre: &bool| if *pre { "pre-" } else { "" };
         match self {
-            Note::Campaign { term, pre: p } => write!(f, "{}campaign for term {term}", pre(p)),
+            Note::Campaign { term, pre } => write!(f, "{}campaign for term {term}", prefix(pre)),
             Note::NoCampaign { why } => write!(f, "no campaign: {why}"),
-            Note::CampaignLost { term, pre: p } => {
-                write!(f, "{}campaign for term {term} lost", pre(p))
+            Note::CampaignLost { term, pre } => {
+                write!(f, "{}campaign for term {term} lost", prefix(pre))
             }
             Note::Elected { term, last } => write!(f, "elected in term {term}, log ends at {last}"),
             Note::ToldToLead { by } => write!(f, "{by} is transferring leadership to this node"),
@@ -267,11 +267,11 @@ impl fmt::Display for Note {
             Note::VoteIgnored { from, term } => {
                 write!(f, "vote for {from} in term {term} ignored: the leader is alive")
             }
-            Note::VoteGranted { to, term, pre: p } => {
-                write!(f, "{}vote for {to} in term {term} granted", pre(p))
+            Note::VoteGranted { to, term, pre } => {
+                write!(f, "{}vote for {to} in term {term} granted", prefix(pre))
             }
-            Note::VoteRefused { to, term, pre: p } => {
-                write!(f, "{}vote for {to} in term {term} refused", pre(p))
+            Note::VoteRefused { to, term, pre } => {
+                write!(f, "{}vote for {to} in term {term} refused", prefix(pre))
             }
             Note::BadMessage { from, name, why } => write!(f, "bad {name} from {from}: {why}"),
             Note::TermLeap { from, term } => write!(

@@ -24,8 +24,11 @@ mod recorded {
     #[inline(never)]
     pub(super) fn push(name: &'static str) {
         // A destructor may reach a probe while its thread ends.
-        let _ =
-            REACHED.try_with(|reached| reached.borrow_mut().as_mut().map(|names| names.push(name)));
+        let _ = REACHED.try_with(|reached| {
+            if let Some(names) = reached.borrow_mut().as_mut() {
+                names.push(name);
+            }
+        });
     }
 
     /// Starts or stops recording on this thread.
@@ -35,6 +38,10 @@ mod recorded {
 
     /// Moves the probes that this thread has reached since the last call to `names`.
     pub fn drain(names: &mut Vec<&'static str>) {
-        REACHED.with_borrow_mut(|cell| cell.as_mut().map(|reached| names.append(reached)));
+        REACHED.with_borrow_mut(|cell| {
+            if let Some(reached) = cell {
+                names.append(reached);
+            }
+        });
     }
 }

@@ -89,16 +89,19 @@ impl Progress {
     /// Records that the follower has persisted our log up to `index`. Returns true if that advances
     /// the match index, or confirms it again after `mark_suspect`.
     pub fn accept(&mut self, index: LogIndex) -> bool {
-        let again = self.is_suspect && !self.has_lost_log && index == self.matched;
-        if again {
+        let is_reconfirmed = self.is_suspect && !self.has_lost_log && index == self.matched;
+        if is_reconfirmed {
             probe("raft/suspect-follower-cleared");
         }
-        let advanced = index > self.matched || again;
+
+        let advanced = index > self.matched || is_reconfirmed;
         if advanced {
+            // A follower that has lost entries stays suspect, because it may have lost votes too.
             self.is_suspect = self.has_lost_log;
             self.matched = index;
             self.next = self.next.max(index.next());
         }
+
         self.window.free(index);
         advanced
     }
@@ -135,6 +138,8 @@ impl Progress {
             probe("raft/stale-rejection-ignored");
             return false;
         }
+
+        // Whatever the hint says, the probe moves back, but not into what is known to match.
         let next = refused.min(hint.next()).max(self.matched.next());
         self.probe(next);
         true
@@ -240,14 +245,18 @@ impl Window {
     pub fn is_full(&self, bounds: &Bounds) -> bool {
         self.batches.len() >= bounds.inflight_appends_max || self.bytes >= bounds.inflight_bytes_max
     }
+
     pub fn len(&self) -> usize {
         self.batches.len()
     }
+
     pub fn add(&mut self, last: LogIndex, bytes: usize) {
-        assert!(self.batches.back().is_none_or(|b| b.0 < last), "batches are added in log order");
+        let is_in_order = self.batches.back().is_none_or(|&(previous, _)| previous < last);
+        assert!(is_in_order, "batches are added in log order");
         self.batches.push_back((last, bytes));
         self.bytes += bytes;
     }
+
     /// Removes the batches of entries that are acknowledged up to `index` from the window.
     pub fn free(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.batches.front()
@@ -257,6 +266,7 @@ impl Window {
             self.bytes -= bytes;
         }
     }
+
     fn clear(&mut self) {
         self.batches.clear();
         self.bytes = 0;

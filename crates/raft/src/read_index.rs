@@ -45,6 +45,7 @@ pub struct ReadQueue {
     waiting: Vec<Read>,
     /// The rounds of heartbeats that a quorum has not answered yet, oldest first.
     rounds: VecDeque<Round>,
+    /// The context of the newest round, or 0 before the first.
     newest: u64,
     /// Total number of reads in `waiting` and `rounds`.
     len: usize,
@@ -60,19 +61,24 @@ impl ReadQueue {
     pub fn len(&self) -> usize {
         self.len
     }
+
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
+
     pub fn is_round_in_flight(&self) -> bool {
         !self.rounds.is_empty()
     }
+
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
+
     /// Returns the number (context) of the newest round of heartbeats, or 0 before the first.
     pub fn newest(&self) -> u64 {
         self.newest
     }
+
     /// Returns the context to put in a heartbeat: the number of the newest round of heartbeats, or
     /// 0 if a quorum has answered every round.
     pub fn heartbeat_context(&self) -> u64 {
@@ -89,6 +95,7 @@ impl ReadQueue {
     pub fn begin_round(&mut self, commit: LogIndex) {
         assert!(!self.waiting.is_empty(), "a round without reads");
         assert!(self.rounds.back().is_none_or(|r| r.index <= commit), "commit never decreases");
+
         self.newest += 1;
         let reads = std::mem::take(&mut self.waiting);
         self.rounds.push_back(Round { context: self.newest, index: commit, reads });
@@ -131,16 +138,19 @@ impl Forwarded {
     pub fn len(&self) -> usize {
         self.contexts.len()
     }
+
     pub fn add(&mut self, context: u64) {
         self.contexts.push_back(context);
         self.waited_ticks = 0;
     }
+
     /// Removes and returns the reads up to the one with `context`. There are none if that is not
     /// pending, as for a duplicate reply.
     pub fn answer(&mut self, context: u64) -> impl Iterator<Item = u64> {
         let position = self.contexts.iter().position(|pending| *pending == context);
         self.contexts.drain(..position.map_or(0, |at| at + 1))
     }
+
     /// Drops all reads once the newest has waited `timeout_ticks`, since the requests or their
     /// replies may have been lost. No read is dropped while the host keeps retrying, however slow
     /// the replies are.
@@ -148,12 +158,14 @@ impl Forwarded {
         if self.contexts.is_empty() {
             return;
         }
+
         self.waited_ticks += 1;
         if self.waited_ticks >= timeout_ticks {
             probe("raft/forwarded-read-timed-out");
             self.give_up_all(give_up);
         }
     }
+
     pub fn give_up_all(&mut self, give_up: impl FnMut(u64)) {
         self.contexts.drain(..).for_each(give_up);
     }

@@ -27,6 +27,7 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
     if from.is_none() {
         return Err("no sender");
     }
+
     let counters = match body {
         MessageBody::PreVote { last_index, last_term }
         | MessageBody::Vote { last_index, last_term, .. } => [last_index.0, last_term.0],
@@ -50,13 +51,15 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
     if counters.into_iter().chain([term.0]).any(|counter| counter > COUNTER_MAX) {
         return Err("a counter out of range");
     }
-    match body {
-        MessageBody::Propose { .. }
-        | MessageBody::ReadIndex { .. }
-        | MessageBody::Committed { .. } => return Ok(()),
-        _ if term.0 == 0 => return Err("no term"),
-        _ => {}
+
+    let is_valid_in_any_term = matches!(
+        body,
+        MessageBody::Propose { .. } | MessageBody::ReadIndex { .. } | MessageBody::Committed { .. }
+    );
+    if *term == Term::ZERO && !is_valid_in_any_term {
+        return Err("no term");
     }
+
     match body {
         MessageBody::PreVote { last_term, .. } | MessageBody::Vote { last_term, .. }
             if last_term >= term =>
@@ -98,8 +101,11 @@ pub enum Ahead {
 ///
 /// A replica that is still in term 0 has nothing to compare with, and accepts any term.
 pub fn ahead(own: Term, term: Term) -> Ahead {
+    if own == Term::ZERO {
+        return Ahead::Step;
+    }
+
     match term.0.saturating_sub(own.0) {
-        _ if own == Term::ZERO => Ahead::Step,
         distance if distance < buggify::limit("term-leap", TERM_LEAP, 3) => Ahead::Step,
         0..=TERM_AHEAD_MAX => Ahead::Leap,
         _ => Ahead::Never,

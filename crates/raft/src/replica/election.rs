@@ -32,6 +32,7 @@ impl Replica {
         // timer with each new term, and delay a node that can win.
         let leads = matches!(self.state, State::Leader(_));
         let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
+
         if term > self.common.term() {
             self.common.set_term(term, fx);
         }
@@ -46,10 +47,15 @@ impl Replica {
     fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
         let me = self.common.id();
         self.common.leader = leader;
-        self.common.lost_leader.take_if(|_| !leader.is_none());
+        if !leader.is_none() {
+            self.common.lost_leader = None;
+        }
         self.common.campaign_wanted = false;
+
         match std::mem::replace(&mut self.state, next) {
             State::Leader(old) => {
+                // Forwarded reads need no reply, because their senders drop them on a timeout or
+                // when the leader changes.
                 for read in old.reads.into_unanswered() {
                     if read.from == me {
                         fx.push(Effect::ReadDropped { context: read.context });
@@ -74,13 +80,16 @@ impl Replica {
     /// once those entries are applied, unless a message from a leader arrives first.
     pub(super) fn campaign_soon(&mut self, fx: &mut Effects) {
         self.campaign(Campaign::Usual, fx);
+
+        // A voter that is still a follower could not campaign yet.
         let common = &mut self.common;
-        let waits = common.is_voter(common.id()) && common.installing.is_none();
-        common.campaign_wanted = waits && self.state.role() == Role::Follower;
+        let may_retry = common.is_voter(common.id()) && common.installing.is_none();
+        common.campaign_wanted = may_retry && self.state.role() == Role::Follower;
     }
 
     pub(super) fn on_hurry(&mut self, ticks: u32, fx: &mut Effects) {
         let common = &mut self.common;
+
         // Only a follower or pre-candidate acts on `Input::Hurry`. A candidate is already in an
         // election, and campaigning again would only restart that election in a higher term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
@@ -115,9 +124,13 @@ impl Replica {
         if self.common.leader.is_none() || !self.common.config.pre_vote {
             return;
         }
+
+        // Take the request first, because `become_follower` replaces the follower's state.
         let ignored = follower.ignored.take();
         self.common.lost_leader = Some(self.common.leader);
         self.become_follower(self.common.term(), NodeId::NONE, fx);
+
+        // A voter that has already asked for a pre-vote gets a head start.
         let Some(request) = ignored else { return self.on_hurry(ticks, fx) };
         probe("raft/ignored-pre-vote-answered");
         self.on_hurry(ticks.max(DEFERRAL_TICKS), fx);
@@ -138,18 +151,23 @@ impl Replica {
         if common.lost_leader.is_none() || term <= common.term() {
             return;
         }
-        let logs = (last.1, last.0).cmp(&(common.log.last_term(), common.log.last()));
+
+        let (last_index, last_term) = last;
+        let sender_log = (last_term, last_index);
+        let own_log = (common.log.last_term(), common.log.last());
+        let is_sender_preferred =
+            sender_log > own_log || (sender_log == own_log && from < common.id());
         match &self.state {
             // A follower that has just voted waits for the result. One that has granted a pre-vote would
             // split the vote with that candidate.
-            State::Follower(follower) if logs.is_lt() => {
+            State::Follower(follower) if sender_log < own_log => {
                 if !follower.has_deferred && common.log.last_term() == common.term() {
                     probe("raft/longer-log-campaigns");
                     self.campaign_soon(fx);
                 }
                 return;
             }
-            State::PreCandidate(_) if logs.then(common.id().cmp(&from)).is_gt() => {
+            State::PreCandidate(_) if is_sender_preferred => {
                 self.become_follower(common.term(), NodeId::NONE, fx);
                 self.on_hurry(DEFERRAL_TICKS, fx);
             }
@@ -168,6 +186,7 @@ impl Replica {
         if let Some(why) = self.common.campaign_obstacle() {
             return fx.push(Effect::Note(Note::NoCampaign { why }));
         }
+
         if how == Campaign::Usual && self.common.config.pre_vote {
             self.start_pre_vote(fx);
         } else {
@@ -177,11 +196,15 @@ impl Replica {
 
     fn start_pre_vote(&mut self, fx: &mut Effects) {
         fx.push(Effect::Note(Note::Campaign { term: self.common.term().next(), pre: true }));
+
+        // A pre-vote promises nothing, so our own counts at once, without waiting for the disk.
         let mut candidate = Candidate::default();
         let tally = candidate.record(&self.common, self.common.id(), true);
         self.switch_role(State::PreCandidate(candidate), NodeId::NONE, fx);
         self.common.reset_election_timer();
         candidate::request_pre_votes(&self.common, fx);
+
+        // A lone voter needs no replies.
         if tally == Tally::Won {
             self.campaign(Campaign::AfterPreVote, fx);
         }
@@ -189,7 +212,8 @@ impl Replica {
 
     /// A candidate counts votes by its configuration, which must be the latest committed one.
     fn assert_may_campaign(&self) {
-        let (common, applied) = (&self.common, self.common.apply.applied());
+        let common = &self.common;
+        let applied = common.apply.applied();
         assert!(common.is_voter(common.id()), "a candidate is no voter");
         assert!(!common.log.has_conf_change(applied, common.commit()), "outdated voters");
         assert_eq!(common.log.first_damaged_after(applied), None, "a candidate's log is damaged");
@@ -199,12 +223,14 @@ impl Replica {
     fn start_election(&mut self, forced: bool, fx: &mut Effects) {
         probe("raft/election-begun");
         self.assert_may_campaign();
+
         let term = self.common.term().next();
         fx.push(Effect::Note(Note::Campaign { term, pre: false }));
         self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
         self.common.set_term(term, fx);
         self.common.vote_for(self.common.id(), fx);
         self.common.reset_election_timer();
+
         candidate::request_votes(&self.common, forced, fx);
     }
 
@@ -216,14 +242,19 @@ impl Replica {
         fx: &mut Effects,
     ) {
         let own = self.common.term();
-        self.common.lost_leader.take_if(|lost| *lost == from);
+        if self.common.lost_leader == Some(from) {
+            // The leader that seemed lost can still reply, so its vote is worth waiting for.
+            self.common.lost_leader = None;
+        }
         let State::PreCandidate(candidate) = &mut self.state else { return };
+
         // A granted pre-vote carries the term that we asked about, which is our next term. A
         // rejection carries our current term. Any other reply is stale.
         if granted != (term == own.next()) {
             probe("raft/stale-pre-vote-reply-ignored");
             return;
         }
+
         match candidate.record(&self.common, from, granted) {
             Tally::Won => self.campaign(Campaign::AfterPreVote, fx),
             Tally::Lost => {
@@ -237,10 +268,12 @@ impl Replica {
     pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
         let term = self.common.term();
         let State::Candidate(candidate) = &mut self.state else { return };
-        if let Some(lost) = self.common.lost_leader.filter(|_| !granted) {
+
+        if !granted && let Some(lost) = self.common.lost_leader {
             // Otherwise a split vote would wait for the lost leader to decide it.
             candidate.record(&self.common, lost, false);
         }
+
         match candidate.record(&self.common, from, granted) {
             Tally::Won => self.become_leader(fx),
             Tally::Lost => {
@@ -260,6 +293,7 @@ impl Replica {
             probe("raft/elected-in-joint-conf");
         }
         fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
+
         common.reset_election_timer();
         common.leader = common.id();
         common.lost_leader = None;

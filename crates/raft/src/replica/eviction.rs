@@ -52,8 +52,11 @@ impl Replica {
             && !common.campaign_wanted
             && !common.is_older_copy
             && !common.is_contradicted;
+        if !is_plain {
+            return None;
+        }
+
         let leader_state = match &self.state {
-            _ if !is_plain => return None,
             State::Leader(leader) => leader.evicted_state()?,
             _ => Default::default(),
         };
@@ -73,17 +76,29 @@ impl Replica {
     pub fn load(config: Config, evicted: &EvictedReplica) -> Replica {
         let &EvictedReplica { hard, start, leader, election_timeout, seed, leader_state, .. } =
             evicted;
-        let (conf, terms) = (ConfState::of_voters(evicted.voters.to_vec()), evicted.terms.to_vec());
-        let (applied, last) = (hard.commit, hard.commit);
-        let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };
+
+        // The whole log was committed and applied when the replica was evicted.
+        let boot = Boot {
+            hard,
+            conf: ConfState::of_voters(evicted.voters.to_vec()),
+            applied: hard.commit,
+            start,
+            last: hard.commit,
+            terms: evicted.terms.to_vec(),
+            tail: Vec::new(),
+        };
+
         // Mix the term into the seed, so that a replica that is evicted repeatedly still draws
         // different timeouts in each term.
-        let mut common =
-            Common::new(Config { seed: hard.term.0 << 32 | u64::from(seed), ..config }, boot);
-        (common.leader, common.election_timeout) = (leader, election_timeout);
-        let state = match leader == common.id() {
-            true => State::Leader(Box::new(Leader::from_evicted_state(&common, leader_state))),
-            false => State::Follower(Follower::default()),
+        let seed = hard.term.0 << 32 | u64::from(seed);
+        let mut common = Common::new(Config { seed, ..config }, boot);
+        common.leader = leader;
+        common.election_timeout = election_timeout;
+
+        let state = if leader == common.id() {
+            State::Leader(Box::new(Leader::from_evicted_state(&common, leader_state)))
+        } else {
+            State::Follower(Follower::default())
         };
         Replica { reported_soft_state: (leader, state.role(), hard.term), common, state }
     }

@@ -12,6 +12,7 @@
 //! because the entries after that one may have been acknowledged.
 
 use super::{Replica, State};
+use crate::log::Found;
 use crate::probes::probe;
 use crate::types::message::SnapshotMeta;
 use crate::types::{Entry, LogIndex, Message, MessageBody, NodeId, Term};
@@ -50,10 +51,14 @@ impl Replica {
     /// them were damaged.
     pub fn mark_repaired(&mut self, entries: &[(LogIndex, Term)], fx: &mut Effects) -> usize {
         let log = &mut self.common.log;
-        let repaired = entries
-            .iter()
-            .filter(|(index, term)| log.matches(*index, *term) && log.mark_repaired(*index))
-            .count();
+        let mut repaired = 0;
+        for &(index, term) in entries {
+            // A leader may have overwritten the entry meanwhile.
+            if log.matches(index, term) && log.mark_repaired(index) {
+                repaired += 1;
+            }
+        }
+
         self.resume(fx);
         repaired
     }
@@ -64,10 +69,13 @@ impl Replica {
     /// any later effect.
     pub fn discard_damaged(&mut self, from: LogIndex, fx: &mut Effects) {
         assert!(from > self.common.commit(), "a committed entry would be discarded");
+
+        // A leader never truncates its log, and a candidate has asked for votes with this one.
         if !matches!(self.state, State::Follower(_)) {
             probe("repair/role-given-up-to-discard");
             self.step_down("its log has a damaged entry", fx);
         }
+
         self.common.log.truncate(from);
         self.resume(fx);
     }
@@ -75,12 +83,14 @@ impl Replica {
     /// Returns the entries from `from` on if they are in memory, up to `to` and about `bytes_max`.
     pub fn cached_entries(&self, from: LogIndex, to: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let log = &self.common.log;
-        if from <= log.start().0 || from > to.min(log.last()) {
+        let to = to.min(log.last());
+        if from <= log.start().0 || from > to {
             return Vec::new();
         }
-        match log.find(from, to.min(log.last()), bytes_max, usize::MAX) {
-            crate::log::Found::Entries(entries) => entries,
-            crate::log::Found::Older { .. } => Vec::new(),
+
+        match log.find(from, to, bytes_max, usize::MAX) {
+            Found::Entries(entries) => entries,
+            Found::Older { .. } => Vec::new(),
         }
     }
 
@@ -112,23 +122,30 @@ impl Replica {
     /// and elects itself again afterwards.
     pub fn restore_from(&mut self, from: NodeId, meta: SnapshotMeta, fx: &mut Effects) -> bool {
         let common = &self.common;
-        let (to, term) = (common.id(), common.term().max(meta.term));
+        let to = common.id();
+        let term = common.term().max(meta.term);
+
+        // The offer did not arrive as a Raft message, so validate it as if it had.
         let body = MessageBody::Snapshot { meta: meta.clone() };
-        let is_valid =
-            validate::check(&Message { group: common.config.group, from, to, term, body }).is_ok()
-                && validate::ahead(common.term(), term) != Ahead::Never
-                && meta.conf.members().contains(&to)
-                && (meta.index > common.commit() || common.log.matches(meta.index, meta.term));
+        let offer = Message { group: common.config.group, from, to, term, body };
+        let is_valid = validate::check(&offer).is_ok()
+            && validate::ahead(common.term(), term) != Ahead::Never
+            && meta.conf.members().contains(&to)
+            && (meta.index > common.commit() || common.log.matches(meta.index, meta.term));
+
         let leads_voters = matches!(self.state, State::Leader(_)) && !self.leads_alone();
         let is_free = common.installing.is_none() && !leads_voters;
         if !is_valid || !is_free || meta.index < self.handed_out() {
             probe("repair/snapshot-offer-unusable");
             return false;
         }
+
+        // Only a follower installs a snapshot, and its term must not be older than the snapshot's.
         if term > common.term() || !matches!(self.state, State::Follower(_)) {
             probe("repair/role-given-up-for-snapshot");
             self.become_follower(term, NodeId::NONE, fx);
         }
+
         self.common.installing = Some((from, meta.clone()));
         fx.push(Effect::InstallSnapshot { from, meta });
         self.finish(fx);

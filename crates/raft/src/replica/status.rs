@@ -40,18 +40,22 @@ impl Replica {
     pub fn id(&self) -> NodeId {
         self.common.id()
     }
+
     /// Returns the current term.
     pub fn term(&self) -> Term {
         self.common.term()
     }
+
     /// Returns the current role.
     pub fn role(&self) -> Role {
         self.state.role()
     }
+
     /// Returns the current leader, or `NodeId::NONE` if unknown.
     pub fn leader(&self) -> NodeId {
         self.common.leader
     }
+
     /// Returns the index of the first entry of this leader's term, or `None` if this replica is not
     /// the leader. Earlier entries were appended in earlier terms.
     pub fn leads_from(&self) -> Option<LogIndex> {
@@ -60,36 +64,44 @@ impl Replica {
             _ => None,
         }
     }
+
     /// Returns true if this replica is a leader that is transferring leadership, and so rejects
     /// proposals.
     pub fn is_transferring_leadership(&self) -> bool {
         matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
     }
+
     /// Returns the configuration, unless the log may hold a change to it that is not applied yet.
     pub fn settled_conf(&self) -> Option<&ConfState> {
         let is_changing = self.common.log.has_conf_change(self.applied(), self.last());
-        (!is_changing).then_some(&self.common.conf)
+        if is_changing { None } else { Some(&self.common.conf) }
     }
+
     /// Returns the index of the last entry known to be committed.
     pub fn commit(&self) -> LogIndex {
         self.common.commit()
     }
+
     /// Returns the index of the last entry that the state machine has applied.
     pub fn applied(&self) -> LogIndex {
         self.common.apply.applied()
     }
+
     /// Returns the index of the last entry in the log.
     pub fn last(&self) -> LogIndex {
         self.common.log.last()
     }
+
     /// Returns the index up to which the log is durable. All later entries are in memory.
     pub fn persisted(&self) -> LogIndex {
         self.common.log.persisted()
     }
+
     /// Returns the index and term of the last trimmed entry.
     pub fn log_start(&self) -> (LogIndex, Term) {
         self.common.log.start()
     }
+
     /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
     /// the index is outside the log.
     pub fn log_term(&self, index: LogIndex) -> Option<Term> {
@@ -99,7 +111,7 @@ impl Replica {
     /// Returns the ticks since this follower last heard from its leader, or `None` if no leader is
     /// known.
     pub fn leader_silent_ticks(&self) -> Option<u32> {
-        (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
+        if self.common.leader.is_none() { None } else { Some(self.common.election_elapsed) }
     }
 
     /// Returns how many of the next ticks would only advance timers. The host may put them off until the
@@ -122,7 +134,7 @@ impl Replica {
     /// them. The host must send `Input::Wake` before it resumes ticking.
     pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
         let common = &self.common;
-        let idle = common.apply.is_idle()
+        let is_idle = common.apply.is_idle()
             && common.apply.applied() == common.commit()
             && common.commit() == common.log.last()
             && common.installing.is_none()
@@ -130,7 +142,11 @@ impl Replica {
             && common.apply_limit.is_none()
             && common.log.first_damaged_after(LogIndex::ZERO).is_none()
             && common.leap_wait == 0;
-        idle && match &self.state {
+        if !is_idle {
+            return false;
+        }
+
+        match &self.state {
             State::Leader(leader) => leader.is_quiet(common, is_present),
             State::Follower(follower) => !common.leader.is_none() && follower.forwarded.len() == 0,
             State::PreCandidate(_) | State::Candidate(_) => false,

@@ -73,6 +73,7 @@ impl ConfState {
         voters.dedup();
         ConfState { voters, ..ConfState::default() }
     }
+
     /// Returns the voters as a shared slice, so that thousands of groups with the same voters need
     /// only one copy. `last` caches the previous result: it is reused if it holds the same voters,
     /// and replaced otherwise.
@@ -82,14 +83,17 @@ impl ConfState {
         }
         last.clone()
     }
+
     /// Returns whether the configuration is not joint and has no learners.
     pub fn has_only_voters(&self) -> bool {
         !self.is_joint() && self.learners.is_empty()
     }
+
     /// Returns whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
+
     /// Returns all voters and learners in ascending order, without duplicates.
     pub fn members(&self) -> Vec<NodeId> {
         let mut all: Vec<NodeId> = self

@@ -27,17 +27,19 @@ impl Prng {
     /// never changes the numbers of another.
     #[must_use]
     pub fn stream(seed: u64, purpose: &str) -> Prng {
-        let mut h = 0xcbf2_9ce4_8422_2325_u64;
+        // This is the 64-bit FNV-1a hash.
+        let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for byte in purpose.bytes() {
-            h = (h ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
         }
-        Prng::new(seed ^ h.rotate_left(17))
+        Prng::new(seed ^ hash.rotate_left(17))
     }
 
     /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
+
         let t = s[1] << 17;
         s[2] ^= s[0];
         s[3] ^= s[1];
@@ -51,6 +53,8 @@ impl Prng {
     /// Returns a number in `0..bound`. Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "the bound must not be zero");
+
+        // The high half of the product scales the random bits to the range without a division.
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
