@@ -23,6 +23,7 @@ pub struct Apply {
     /// The entries that were passed to the state machine and are not applied yet, counted in
     /// batches for flow control. They cover the indexes `applied + 1 ..= handed_out`.
     out: Window,
+    /// Whether an `Effect::ReadEntries` is waiting for its answer.
     reading: bool,
 }
 
@@ -80,14 +81,14 @@ impl Apply {
         fx: &mut Effects,
     ) {
         self.reading = false;
-        let wanted = from == self.handed_out.next()
+
+        let is_usable = from == self.handed_out.next()
             && entries.last().is_some_and(|entry| entry.index <= commit)
             && log.contains_entries(from, &entries);
-        if !wanted {
-            probe("raft/apply-read-discarded");
-        }
-        if wanted {
+        if is_usable {
             self.hand_out(entries, fx);
+        } else {
+            probe("raft/apply-read-discarded");
         }
     }
 
@@ -102,6 +103,7 @@ impl Apply {
         if index <= self.applied {
             return false;
         }
+
         self.applied = index;
         self.out.free(index);
         true
@@ -159,12 +161,11 @@ mod tests {
     #[test]
     fn old_entries_are_read_back_once() {
         let (mut log, mut fx) = (log(4), Effects::new());
-        log.release_memory();
+        log.shrink();
         let mut apply = Apply::new(LogIndex(1));
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
-        assert_eq!(fx.len(), 1, "one read at a time");
-        fx.drain();
+        assert_eq!(fx.drain().count(), 1, "one read at a time");
         // The reply does not match the request, so the next `emit_committed` repeats the read.
         apply.entries_read(LogIndex(1), Vec::new(), &log, LogIndex(4), &mut fx);
         apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);

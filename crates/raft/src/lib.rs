@@ -1,5 +1,8 @@
 //! Raft consensus for one group, as a pure state machine: inputs go in, effects come out.
 //!
+//! This crate is internal to Quorate, and any release may change its interface. Applications use
+//! `quorate-engine`.
+//!
 //! ```text
 //!              Input                                  Effect
 //!   tick, message, propose, read index,    +---------+    send, send once persisted,
@@ -189,32 +192,25 @@
 
 #![deny(missing_docs)]
 
-mod replica;
-mod validate;
-
-mod common;
-
-mod follower;
-
-mod candidate;
-
-mod leader;
-mod replication;
-
 mod apply;
-#[doc(hidden)]
 pub mod buggify;
+mod candidate;
+mod common;
 pub mod conf_change;
+mod follower;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;
+mod leader;
 mod log;
 mod note;
-#[doc(hidden)]
 pub mod probes;
 mod progress;
 pub mod quorum;
 mod read_index;
+mod replica;
+mod replication;
 pub mod types;
+mod validate;
 
 #[cfg(test)]
 mod tests;
@@ -281,9 +277,7 @@ impl Config {
 }
 
 /// What a replica's host is waiting for from its disk.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub enum DiskWait {
     /// At most entries, and for no longer than usual.
     #[default]
@@ -372,14 +366,19 @@ pub enum Input {
         data: Vec<Bytes>,
     },
     /// Like `Propose`, but the commands enter the log in `term` or not at all. They are therefore lost
-    /// if an entry of a later term commits without them. The leader must run release 0.4 or later.
-    /// Term 0 stands for any term.
-    #[doc(hidden)]
-    ProposeInTerm { term: Term, data: Vec<Bytes> },
+    /// if an entry of a later term commits without them.
+    ProposeInTerm {
+        /// The only term in which the commands may be appended. Term 0 stands for any term.
+        term: Term,
+        /// The encoded commands, one per entry.
+        data: Vec<Bytes>,
+    },
     /// Hints that the leader is gone. A follower stops waiting for it, and campaigns after `ticks`
     /// unless another voter is first. Like `Hurry`, this cannot affect safety, and needs pre-vote.
-    #[doc(hidden)]
-    LeaderLost { ticks: u32 },
+    LeaderLost {
+        /// Maximum number of ticks until the campaign, as in `Hurry`.
+        ticks: u32,
+    },
     /// Proposes a configuration change. Only a leader accepts it; other replicas answer with
     /// `Effect::ConfChangeDropped`.
     ProposeConfChange(ConfChange),
@@ -630,6 +629,7 @@ impl Effects {
     pub fn new() -> Effects {
         Effects::default()
     }
+
     /// Adds an effect, merging it with the previous one where possible: a newer hard state replaces
     /// an older one, and contiguous `Append`s or `Apply`s are joined.
     #[inline(always)]
@@ -643,25 +643,25 @@ impl Effects {
             _ => self.0.push(effect),
         }
     }
+
     /// Removes and returns all effects, oldest first.
     #[inline]
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.0.drain(..)
     }
+
     /// Iterates over the effects, oldest first.
     pub fn iter(&self) -> std::slice::Iter<'_, Effect> {
         self.0.iter()
     }
-    /// Returns the number of effects.
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
+
     /// Returns true if there are no effects.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
+/// Returns whether `new` begins right after the end of `old`.
 fn follows(old: &[Entry], new: &[Entry]) -> bool {
     match (old.last(), new.first()) {
         (Some(last), Some(first)) => last.index.next() == first.index,
