@@ -9,5 +9,5 @@ pub mod map;
 
 pub use error::StorageError;
 pub use quorate_raft::types::{
-    ClusterId, ConfState, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
+    ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
 };

@@ -155,7 +155,7 @@
 mod batch;
 mod copy_forward;
 #[cfg(any(test, feature = "inside"))]
-pub mod harness;
+mod harness;
 mod image;
 mod index;
 mod location;
@@ -413,12 +413,6 @@ impl Wal {
         disk.sync_dir(dir)
     }
 
-    /// Checks the WAL in `dir` as `open` does, without changing anything. Returns the number of
-    /// segments in use.
-    pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
-        recover::verify(disk, dir)
-    }
-
     /// Returns true if `dir` holds any WAL segment, valid or not.
     pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
         if !disk.exists(dir)? {
@@ -436,12 +430,6 @@ impl Wal {
     /// Returns the identity of the member that owns this WAL.
     pub fn identity(&self) -> &WalIdentity {
         &self.identity
-    }
-
-    /// Returns the total size in bytes of the batches in the WAL's segments. This is how much
-    /// recovery would have to replay.
-    pub fn tail_bytes(&self) -> u64 {
-        self.segments.iter().map(|s| s.end - s.start).sum()
     }
 
     /// Returns the total size in bytes of all batches written since the WAL was opened, including

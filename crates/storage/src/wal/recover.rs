@@ -91,18 +91,12 @@ impl Scan {
         self.wal.groups.get(&group).is_some_and(|log| log.has_conf_change_after(index))
     }
 
-    /// Returns true if the disk has enough space for `open`, which makes a copy of the newest
-    /// segment.
-    pub fn has_space(&self) -> bool {
-        self.wal.space().free_bytes >= self.wal.current().length
-    }
-
-    /// Allocates the disk space that `open` needs, and returns false if it cannot. Unlike
-    /// `has_space`, this also notices a disk quota.
-    #[doc(hidden)]
+    /// Allocates the disk space that `open` needs for its copy of the newest segment. Returns false
+    /// if the disk is too full, or a disk quota is reached.
     pub fn reserve_space(&mut self) -> Result<bool, StorageError> {
         let length = self.wal.current().length;
-        Ok(self.has_space() && self.wal.spares.reserve_spare_or_new(&*self.wal.disk, length)?)
+        let has_space = self.wal.space().free_bytes >= length;
+        Ok(has_space && self.wal.spares.reserve_spare_or_new(&*self.wal.disk, length)?)
     }
 
     /// Opens the scanned WAL for appending. This makes all the scanned batches durable, and
@@ -162,17 +156,6 @@ pub(super) fn scan(
     let logs = ids.into_iter().map(|id| Ok((id, wal.group_log(id)?)));
     let logs = logs.collect::<Result<BTreeMap<_, _>, StorageError>>()?;
     Ok((Scan { wal, newest: (header, image), keeps_trace, healed, reseal }, logs))
-}
-
-pub(super) fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
-    let (replay, tail, _) = read(disk, dir, WalOptions::default())?;
-    for ((group, index), (at, _)) in &replay.damaged {
-        if replay.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at)) {
-            let path = dir.join(segment_name(replay.live.sequence(*at)));
-            return Err(damage(&path, at.offset(), "a valid entry", "a wrong checksum"));
-        }
-    }
-    Ok((tail.header.sequence - replay.live.oldest()) as usize + 1)
 }
 
 /// Replays the whole WAL without writing anything. Returns the replayed state, the newest segment

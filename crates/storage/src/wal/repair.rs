@@ -198,15 +198,9 @@ impl Wal {
         })
     }
 
-    /// Switches to the newest file format, which stores all metadata twice. Releases that do not know
-    /// it cannot open the WAL afterwards. If the disk is too full for a new segment, the switch happens
-    /// with the next one.
-    pub fn raise_format(&mut self) -> Result<(), StorageError> {
-        self.raise_format_to(FORMAT)
-    }
-
-    /// Like `raise_format`, but goes no further than `format`. It never lowers the format.
-    #[doc(hidden)]
+    /// Switches to the file format `format`, unless the WAL already has a newer one. Releases that do
+    /// not know the format cannot open the WAL afterwards. If the disk is too full for a new segment,
+    /// the switch happens with the next one.
     pub fn raise_format_to(&mut self, format: u32) -> Result<(), StorageError> {
         assert!(format <= FORMAT, "there is no WAL format {format}");
         probe("upgrade/wal-format-raised");

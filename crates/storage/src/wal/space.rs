@@ -59,12 +59,9 @@ impl Wal {
 
     /// Like `write`, but returns false and writes nothing of the batch if the disk has no space for
     /// it.
-    pub fn try_write(&mut self, batch: &Batch) -> Result<bool, StorageError> {
-        self.try_write_irreplaceable(batch, &[])
-    }
-
-    /// Like `try_write`, but stores the new entries of `groups` twice if the WAL's format allows it,
-    /// so that they survive the loss of any one disk block. `groups` must be in ascending order.
+    ///
+    /// Stores the new entries of `groups` twice if the WAL's format allows it, so that they survive
+    /// the loss of any one disk block. `groups` must be in ascending order.
     pub fn try_write_irreplaceable(
         &mut self,
         batch: &Batch,

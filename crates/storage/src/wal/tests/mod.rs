@@ -38,6 +38,11 @@ fn create(disk: &MemDisk, options: WalOptions) -> Wal {
     Wal::create(Arc::new(disk.clone()), dir(), identity(), options).unwrap()
 }
 
+/// Writes `batch`, or returns false if the disk has no space for it.
+fn try_write(wal: &mut Wal, batch: &Batch) -> bool {
+    wal.try_write_irreplaceable(batch, &[]).unwrap()
+}
+
 fn group(n: u64) -> GroupId {
     GroupId(n)
 }

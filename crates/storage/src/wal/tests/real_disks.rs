@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::io::{Disk, OverlayDisk};
-use crate::wal::{DamagedEntry, WalScrub};
+use crate::wal::{DamagedEntry, FORMAT, WalScrub};
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ fn filled(count: u64, bytes: usize) -> (MemDisk, Wal) {
     let disk = MemDisk::new(1);
     disk.set_folio_bytes(256 << 10);
     let mut wal = create(&disk, OPTIONS);
-    wal.raise_format().unwrap();
+    wal.raise_format_to(FORMAT).unwrap();
     (1..=count).for_each(|index| put(&mut wal, batch(index, bytes).records));
     while wal.prepare_spare().unwrap() {}
     (disk, wal)
@@ -109,10 +109,10 @@ fn deleted_segments_are_restored_and_nothing_is_written_until_they_fit() {
     let restored =
         |wal: &mut Wal| Vec::from_iter(wal.check_files().unwrap().iter().map(|it| it.is_restored));
     assert_eq!(restored(&mut wal), [false; 2]);
-    assert!(!scrub(&mut wal) && !wal.try_write(&batch(5, 10)).unwrap());
+    assert!(!scrub(&mut wal) && !try_write(&mut wal, &batch(5, 10)));
     disk.set_capacity(None);
     assert_eq!(restored(&mut wal), [true; 2]);
-    assert!(scrub(&mut wal) && wal.try_write(&batch(5, 10)).unwrap());
+    assert!(scrub(&mut wal) && try_write(&mut wal, &batch(5, 10)));
     wal.sync().unwrap();
     assert_eq!(recovered(disk.fork()), (5, Vec::new()));
     disk.rename(dir(), Path::new("/moved")).unwrap();
@@ -130,11 +130,10 @@ fn shared_blocks_on_a_full_disk_make_a_batch_wait() {
         apply(is_full_first);
         wal.check_files().unwrap();
         apply(!is_full_first);
-        let refused =
-            (2..9).find(|index| !wal.try_write(&batch(*index, 100_000)).unwrap()).unwrap();
+        let refused = (2..9).find(|index| !try_write(&mut wal, &batch(*index, 100_000))).unwrap();
         assert_eq!(refused, if is_full_first { 2 } else { 4 });
         disk.set_capacity(None);
-        assert!(wal.try_write(&batch(refused, 100_000)).unwrap());
+        assert!(try_write(&mut wal, &batch(refused, 100_000)));
     }
 }
 
@@ -145,9 +144,9 @@ fn a_batch_waits_if_a_checkpoint_fills_the_disk_between_two_checks() {
     wal.check_files().unwrap();
     disk.set_capacity(Some(disk.used_bytes()));
     disk.share_blocks(DIR);
-    assert!(!wal.try_write(&batch(2, 10)).unwrap());
+    assert!(!try_write(&mut wal, &batch(2, 10)));
     disk.set_capacity(None);
-    assert!(wal.try_write(&batch(2, 10)).unwrap());
+    assert!(try_write(&mut wal, &batch(2, 10)));
 }
 
 #[test]
@@ -158,10 +157,10 @@ fn a_quota_shows_as_a_full_disk_before_a_batch_needs_the_space() {
     assert!(wal.prepare_spare().unwrap_err().is_no_space());
     wal.check_files().unwrap();
     assert_eq!(wal.space().free_bytes, 0);
-    assert_eq!([4, 5].map(|index| wal.try_write(&batch(index, 100_000)).unwrap()), [true, false]);
+    assert_eq!([4, 5].map(|index| try_write(&mut wal, &batch(index, 100_000))), [true, false]);
     disk.set_capacity(None);
     wal.check_files().unwrap();
-    assert!(wal.space().free_bytes > 0 && wal.try_write(&batch(5, 100_000)).unwrap());
+    assert!(wal.space().free_bytes > 0 && try_write(&mut wal, &batch(5, 100_000)));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::io::{Disk as _, OpenMode, SECTOR_BYTES};
 use crate::types::StorageError;
 use crate::wal::batch::{HEAD_BYTES, HEAD_MAGIC, MIRROR_MAGIC, batch_seed, marker};
 use crate::wal::segment::{HEADER_FIXED_BYTES, Header, Segment};
-use crate::wal::{DamagedEntry, GroupLog, Scan, WalScrub};
+use crate::wal::{DamagedEntry, FORMAT, GroupLog, Scan, WalScrub};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, spare_segments: 2 
 
 fn mirrored(disk: &MemDisk) -> Wal {
     let mut wal = create(disk, OPTIONS);
-    wal.raise_format().unwrap();
+    wal.raise_format_to(FORMAT).unwrap();
     while wal.prepare_spare().unwrap() {}
     assert!(wal.segments.iter().all(|segment| segment.is_mirrored()));
     wal
@@ -334,7 +334,7 @@ fn nothing_more_is_written_to_a_segment_that_is_known_to_be_damaged() {
         let next = Batch { records: vec![append(1, vec![entry(1, 2, "next")])] };
         match is_repair {
             true => assert_eq!(wal.repair(group(1), vec![first]).unwrap().len(), 1),
-            false => assert!(wal.try_write(&next).unwrap()),
+            false => assert!(try_write(&mut wal, &next)),
         }
         let written = LogIndex(if is_repair { 1 } else { 2 });
         assert_ne!(wal.location_of(group(1), written).unwrap().0, path);

@@ -192,11 +192,12 @@ fn trimmed_segments_are_recycled_or_removed() {
         put(&mut wal, vec![append(1, vec![entry(1, index, vec![7; 100])])]);
     }
     assert!(wal.segments().len() > 10);
-    let tail = wal.tail_bytes();
+    let tail_bytes = |wal: &Wal| wal.segments.iter().map(|it| it.end - it.start).sum::<u64>();
+    let tail = tail_bytes(&wal);
     put(&mut wal, vec![trim(1, 95, 1)]);
     while wal.prepare_spare().unwrap() {}
     assert!(wal.segments().len() <= 3, "{:?}", wal.segments());
-    assert!(wal.tail_bytes() < tail / 5);
+    assert!(tail_bytes(&wal) < tail / 5);
     let files = disk.files();
     let spares = files.iter().filter(|f| f.to_string_lossy().contains("spare-")).count();
     assert_eq!(spares, 2, "{files:?}");
