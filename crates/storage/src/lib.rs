@@ -1,6 +1,9 @@
 //! The storage of Quorate: a write-ahead log that many Raft groups share, and copy-on-write B+trees
 //! in one file.
 //!
+//! This crate is internal to Quorate, and any release may change it. Applications use
+//! `quorate-engine`, which re-exports the types that they need.
+//!
 //! Both are synchronous, and reach the disk only through the [`io::Disk`] trait. They never retry a
 //! failed write or sync, and never return data that fails its checksum.
 //!
@@ -33,8 +36,6 @@
 //!     Ok(std::fs::remove_dir_all(dir)?)
 //! }
 //! ```
-
-#![deny(missing_docs)]
 
 pub mod btree;
 pub mod io;

@@ -139,7 +139,6 @@ impl CheckpointDone {
     }
 
     /// Returns the number of pages that the checkpoint wrote, or that it freed if those are more.
-    #[doc(hidden)]
     pub fn changed_pages(&self) -> u64 {
         self.freed_pages.max(self.written_bytes / PAGE_BYTES as u64)
     }
@@ -223,7 +222,6 @@ impl CheckpointJob {
     }
 
     /// Makes a job that has taken no step write none of its trees. It must still be run.
-    #[doc(hidden)]
     pub fn without_trees(mut self) -> CheckpointJob {
         assert!(matches!(self.phase, Phase::Compare), "the checkpoint has taken a step");
         self.store.0.state().part = Some(BTreeSet::new());

@@ -123,7 +123,6 @@ mod catalogue;
 mod checkpoint;
 mod checkpoint_tree;
 mod cold;
-#[doc(hidden)]
 pub mod content_hash;
 mod copies;
 mod copies_file;

@@ -56,7 +56,6 @@ impl LostLeaf {
 
 /// A damaged node of a tree in the newest checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DamagedPage {
     /// The group that the tree belongs to.
     pub group: GroupId,
@@ -69,7 +68,6 @@ pub struct DamagedPage {
 
 /// The result of `Store::examine_damage`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Examination {
     /// All nodes that are known to be damaged.
     pub damaged: Vec<DamagedPage>,

@@ -184,7 +184,6 @@ impl Store {
 
     /// Reserves the disk space to overwrite a meta page, as even an empty checkpoint does. Returns
     /// the number of bytes that could not be reserved.
-    #[doc(hidden)]
     pub fn reserve_meta_pages(&self) -> u64 {
         let bytes = META_PAGES * PAGE;
         if self.pager().file.unshare(0..bytes) { 0 } else { bytes }

@@ -9,7 +9,6 @@ use quorate_raft::probes::probe;
 
 /// A range of keys whose entries were in a damaged node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LostRange {
     /// The lowest key that the range may have held.
     pub from: Bytes,

@@ -39,7 +39,6 @@ pub struct StoreScrub {
 
 /// The result of `Store::scrub_step`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoreScrubStep {
     /// Bytes read from the disk.
     pub bytes: u64,
@@ -147,7 +146,6 @@ impl Store {
     /// the store, on the thread that runs checkpoints.
     ///
     /// Fails if the file was replaced, or if its directory is gone.
-    #[doc(hidden)]
     pub fn check_file(&self) -> Result<Option<DeletedFile>, StorageError> {
         let deleted = self.0.file.restore_if_deleted(&*self.0.disk)?;
         self.0.reserved().is_file_deleted = deleted.as_ref().is_some_and(|file| !file.is_restored);

@@ -396,7 +396,6 @@ impl Store {
     }
 
     /// Returns the reads that wait for the store's disk. Whoever runs a checkpoint can add its steps.
-    #[doc(hidden)]
     pub fn operations(&self) -> Arc<crate::io::operations::Operations> {
         self.0.pager.operations.clone()
     }
@@ -518,7 +517,6 @@ impl Store {
     }
 
     /// Changes `StoreOptions::cache_bytes`, and evicts the nodes that no longer fit.
-    #[doc(hidden)]
     pub fn resize_cache(&self, bytes: usize) {
         self.0.pager.cache_bytes.store(bytes, Ordering::Relaxed);
         self.0.pager.enforce_cache_limit();

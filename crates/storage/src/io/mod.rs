@@ -6,7 +6,6 @@
 pub mod disk;
 #[cfg(any(test, feature = "inside"))]
 pub mod mem_disk;
-#[doc(hidden)]
 pub mod operations;
 pub mod os_disk;
 pub mod overlay;
@@ -14,11 +13,10 @@ pub(crate) mod reread;
 pub(crate) mod undelete;
 pub mod unsynced;
 
-pub use disk::{CachedRead, Disk, DiskLock, File, OpenMode, SECTOR_BYTES};
+pub use disk::{CachedRead, Disk, DiskLock, File, Link, OpenMode, SECTOR_BYTES};
 #[cfg(any(test, feature = "inside"))]
 pub use mem_disk::MemDisk;
 pub use os_disk::OsDisk;
 pub use overlay::OverlayDisk;
+pub use undelete::DeletedFile;
 pub use unsynced::UnsyncedDisk;
-#[doc(hidden)]
-pub use {disk::Link, undelete::DeletedFile};

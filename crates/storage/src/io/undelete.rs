@@ -17,7 +17,6 @@ const COPY_BYTES: u64 = 1 << 20;
 
 /// A file that was deleted while it was in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeletedFile {
     /// The file's path.
     pub path: PathBuf,

@@ -1,8 +1,6 @@
 //! The storage error, deterministic hash maps, and the Raft types that the WAL stores.
 
 mod error;
-#[doc(hidden)]
-#[allow(missing_docs, reason = "the methods are those of `BTreeMap`")]
 pub mod group_map;
 pub mod limits;
 pub mod map;

@@ -422,7 +422,6 @@ impl Wal {
         Ok(names.iter().any(|name| segment::sequence_of_name(name).is_some()))
     }
 
-    #[doc(hidden)]
     pub fn dir(&self) -> &Path {
         &self.dir
     }

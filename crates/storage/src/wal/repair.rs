@@ -17,7 +17,6 @@ use std::path::PathBuf;
 
 /// An entry of a Raft log whose data cannot be read back from the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DamagedEntry {
     /// The group whose log has the entry.
     pub group: GroupId,
@@ -137,7 +136,6 @@ impl Wal {
     }
 
     /// Returns whether a damaged segment has yet to be replaced by `prepare_spare`.
-    #[doc(hidden)]
     pub fn has_damaged_segment(&self) -> bool {
         self.segments.iter().any(|segment| segment.is_damaged)
     }

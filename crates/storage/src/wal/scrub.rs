@@ -38,7 +38,6 @@ enum Phase {
 
 /// The result of `Wal::scrub_step`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WalScrubStep {
     /// Bytes read from the disk.
     pub bytes: u64,

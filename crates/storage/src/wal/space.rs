@@ -131,7 +131,6 @@ impl Wal {
     /// Call this about once a second, and before closing the WAL.
     ///
     /// Fails if a segment was replaced, or if the WAL's directory is gone.
-    #[doc(hidden)]
     pub fn check_files(&mut self) -> Result<Vec<DeletedFile>, StorageError> {
         self.guarded(|wal| {
             let (disk, mut deleted) = (&*wal.disk, Vec::new());

@@ -20,7 +20,6 @@ const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TornTail {
     /// The segment file.
     pub path: PathBuf,

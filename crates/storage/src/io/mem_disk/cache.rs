@@ -62,7 +62,6 @@ impl Inode {
 
 impl MemDisk {
     /// Turns the page cache on, with folios of `bytes`, which must be a multiple of 4096.
-    #[doc(hidden)]
     pub fn set_folio_bytes(&self, bytes: u64) {
         assert!(bytes > 0 && bytes.is_multiple_of(PAGE_BYTES as u64), "a folio of {bytes} bytes");
         let mut state = self.state();
@@ -73,7 +72,6 @@ impl MemDisk {
 
     /// Runs `access` behind the page cache: its reads see the device, and the damage that it
     /// injects stays hidden where the file is cached. Other damage evicts the file.
-    #[doc(hidden)]
     pub fn on_device<T>(&self, access: impl FnOnce() -> T) -> T {
         let before = std::mem::replace(&mut self.state().is_on_device, true);
         let result = access();

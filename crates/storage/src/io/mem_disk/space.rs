@@ -52,7 +52,6 @@ impl State {
 impl MemDisk {
     /// Simulates `cp -r` of `path` on XFS. The copy takes no space, but the next write to each
     /// block of the original does.
-    #[doc(hidden)]
     pub fn share_blocks(&self, path: impl AsRef<Path>) {
         let State { names, inodes, .. } = &mut *self.state();
         for (_, id) in names.iter().filter(|(name, _)| name.starts_with(&path)) {
@@ -63,7 +62,6 @@ impl MemDisk {
     }
 
     /// Simulates deleting the copies that `share_blocks` made.
-    #[doc(hidden)]
     pub fn delete_copies(&self) {
         let mut state = self.state();
         state.copy_bytes = 0;
@@ -72,7 +70,6 @@ impl MemDisk {
 
     /// Like `set_capacity`, but as a user's quota: `free_bytes` does not show the limit, and
     /// exceeding it gives EDQUOT.
-    #[doc(hidden)]
     pub fn set_quota(&self, bytes: u64) {
         let mut state = self.state();
         (state.capacity, state.is_quota) = (Some(bytes), true);

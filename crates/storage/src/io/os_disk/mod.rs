@@ -10,7 +10,6 @@ mod platform;
 
 pub(crate) use platform::MEDIUM_ERRORS;
 #[cfg(any(test, feature = "inside"))]
-#[doc(hidden)]
 pub use platform::is_fallback_forced;
 
 use super::disk::{CachedRead, Disk, DiskLock, File, Link, OpenMode};
