@@ -109,7 +109,6 @@ impl Cursor {
 
     /// Positions the cursor after the first `position` entries. It reads only the pages that lead
     /// to the next entry, so the earlier entries may be damaged.
-    #[doc(hidden)]
     pub fn seek_position(&mut self, mut position: u64) -> Result<(), StorageError> {
         self.descend_from_root(|node| {
             if node.is_leaf() {

@@ -45,7 +45,6 @@ impl View {
     /// Like `scan_intact`, but stops before the key `end`, and reads damaged ranges from `copies`.
     /// A copy may lack entries. Below `end`, it must have none that this tree did not have. A range
     /// is returned as lost unless all of its entries were found.
-    #[doc(hidden)]
     pub fn scan_combined(
         &self,
         copies: &[View],

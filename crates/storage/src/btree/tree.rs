@@ -130,7 +130,6 @@ impl Tree {
     }
 
     /// Like `put`, but returns only whether it has replaced a live entry.
-    #[doc(hidden)]
     pub fn set(&mut self, key: &[u8], value: &[u8], live: bool) -> Result<bool, StorageError> {
         Ok(self.insert(key, value, live, ValueMode::Omit)?.is_some_and(|old| old.live))
     }
@@ -161,13 +160,11 @@ impl Tree {
     }
 
     /// Starts or stops following how `put` and `remove` change the hash of the tree's content.
-    #[doc(hidden)]
     pub fn hash_changes(&mut self, is_on: bool) {
         self.hash_change = is_on.then_some(0);
     }
 
     /// Returns what must be added to that hash for the changes since the last call.
-    #[doc(hidden)]
     pub fn take_hash_change(&mut self) -> u64 {
         self.hash_change.as_mut().map_or(0, std::mem::take)
     }
@@ -185,7 +182,6 @@ impl Tree {
     /// Merges leaves that removals since the last checkpoint have left partly empty, within the key
     /// range `from` to `to`. Use this for a tree whose new keys are always the highest, because
     /// inserts never refill its older leaves.
-    #[doc(hidden)]
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
@@ -197,13 +193,11 @@ impl Tree {
     /// while a checkpoint is running, or if the disk lacks the space.
     ///
     /// After an error, the caller must stop using the handle.
-    #[doc(hidden)]
     pub fn spill(&mut self) -> Result<(), StorageError> {
         self.try_spill().map(drop)
     }
 
     /// Like `spill`, but returns false if the disk lacks the space.
-    #[doc(hidden)]
     pub fn try_spill(&mut self) -> Result<bool, StorageError> {
         spill::spill(&self.store, &mut self.root, &mut self.loose)
     }
@@ -235,7 +229,6 @@ impl Tree {
     ///
     /// Each call examines about `budget` pages of nodes, starting at key `from`. Returns the key at
     /// which to continue, or `None` at the end of the tree.
-    #[doc(hidden)]
     pub fn relocate(
         &mut self,
         offset: u64,
@@ -247,7 +240,6 @@ impl Tree {
     }
 
     /// Returns true if the tree is unchanged since the newest checkpoint.
-    #[doc(hidden)]
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
         let stored = state.catalogue.trees.get(&(self.group, self.kind));
@@ -262,7 +254,6 @@ impl Tree {
 
     /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
     /// when the tree will not be read for a while.
-    #[doc(hidden)]
     pub fn evict_from_cache(&self) {
         if let Some(at) = self.root.page() {
             self.store.pager().cache.remove(&at);
@@ -272,7 +263,6 @@ impl Tree {
     /// Adopts the pages that the finished checkpoint `done` wrote for this tree. Each node that was
     /// written is replaced with a reference to its page, so that the node's memory can be freed.
     /// Visits only the nodes that changed since that checkpoint began.
-    #[doc(hidden)]
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         self.loose.retain(|pages| !pages.is_owned());

@@ -132,7 +132,6 @@ impl View {
         self.0.root.live
     }
     /// Returns the size of the tree's pages in bytes, without its overwrite buffer.
-    #[doc(hidden)]
     pub fn bytes(&self) -> u64 {
         self.0.root.pages.unsigned_abs() * super::page::PAGE_BYTES as u64
     }
@@ -162,7 +161,6 @@ impl View {
 
 impl View {
     /// Like `get`, but also caches the nodes with which a removal of `key` might merge.
-    #[doc(hidden)]
     pub fn load_for_removal(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         let Some(mut node) = self.root_node()? else { return Ok(None) };
         while !node.is_leaf() {

@@ -87,7 +87,6 @@ pub enum CachedRead {
 }
 
 /// The result of `File::link`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     /// The path leads to the file, or the disk cannot tell.
@@ -135,13 +134,11 @@ pub trait File: Send + Sync + Debug {
     }
     /// Like `read_exact_at`, but reads the device even if the range is cached, and no more sectors
     /// than necessary, where the system allows it.
-    #[doc(hidden)]
     fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         self.drop_cache(offset, buf.len() as u64);
         self.read_exact_at(buf, offset)
     }
     /// Checks whether `path` still leads to this file.
-    #[doc(hidden)]
     fn link(&self) -> Link {
         Link::Intact
     }
@@ -177,13 +174,11 @@ pub trait File: Send + Sync + Debug {
     }
     /// Returns the parts of `range` whose blocks are shared with a copy of the file, in ascending
     /// order. Overwriting them needs new space.
-    #[doc(hidden)]
     fn shared_ranges(&self, _range: Range<u64>) -> Vec<Range<u64>> {
         Vec::new()
     }
     /// Gives the file its own blocks for the shared parts of `range`, so that overwriting them
     /// cannot run out of space. Returns false if the disk is too full.
-    #[doc(hidden)]
     fn unshare(&self, _range: Range<u64>) -> bool {
         true
     }
