@@ -10,7 +10,7 @@ use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
 use crate::io::File;
 use crate::io::operations::Operations;
 use crate::io::reread::{Source, is_medium_error};
-use crate::types::StorageError;
+use crate::types::{Expected, StorageError};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -137,7 +137,12 @@ impl Pager {
             return Ok(image);
         }
         self.damage.add(*at);
-        Err(StorageError::damaged_page(self.file.path(), at.offset(), at.crc, found))
+        Err(StorageError::corrupt(
+            self.file.path(),
+            at.offset(),
+            Expected::PageChecksum(at.crc),
+            found,
+        ))
     }
 
     pub fn read_copies_from(&self, copies: Option<Images>) {

@@ -15,8 +15,7 @@ use super::pager::Pager;
 use crate::io::reread::{Source, is_medium_error};
 use crate::io::undelete::RestorableFile;
 use crate::io::{Disk, File, OpenMode};
-use crate::types::StorageError;
-use crate::types::{GroupId, limits};
+use crate::types::{Expected, GroupId, StorageError, limits};
 use bytes::Bytes;
 use quorate_raft::probes::probe;
 use std::collections::{BTreeMap, BTreeSet};
@@ -565,7 +564,7 @@ pub(super) fn read_metas(
     let Some(newest) = valid.next() else {
         probe("recovery/store-without-meta-refused");
         let found = wrong.join("; ");
-        return Err(StorageError::corrupt(file.path(), 0, "a valid meta page", found));
+        return Err(StorageError::corrupt(file.path(), 0, Expected::MetaPage, found));
     };
     if newest.high > pages {
         probe("recovery/store-truncated-refused");

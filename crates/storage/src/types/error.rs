@@ -1,11 +1,8 @@
 //! The error of a failed disk or a damaged file.
 
 use super::{GroupId, LogIndex};
+use std::fmt;
 use std::path::PathBuf;
-
-/// Prefix of the `expected` text in the error for a store page with a wrong checksum.
-/// `is_damaged_page` recognizes such errors by this prefix.
-const PAGE_CHECKSUM: &str = "a page with checksum ";
 
 /// A disk failure or a damaged file. A member that encounters one stops, unless it can repair the
 /// damage.
@@ -29,7 +26,7 @@ pub enum StorageError {
         /// The byte offset of the damage in the file.
         offset: u64,
         /// What should be at `offset`.
-        expected: String,
+        expected: Expected,
         /// What is there instead.
         found: String,
     },
@@ -80,6 +77,41 @@ pub enum StorageError {
     Application(Box<dyn std::error::Error + Send + Sync>),
 }
 
+/// What a damaged file should have held. The cases that callers treat specially have variants of
+/// their own.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Expected {
+    /// A page of the store with this checksum (see `StorageError::is_damaged_page`).
+    PageChecksum(u32),
+    /// At least one valid meta page, of the two that a store has.
+    MetaPage,
+    /// Anything else, described for the operator.
+    Other(String),
+}
+
+impl fmt::Display for Expected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Expected::PageChecksum(crc) => write!(f, "a page with checksum {crc:08x}"),
+            Expected::MetaPage => f.write_str("a valid meta page"),
+            Expected::Other(description) => f.write_str(description),
+        }
+    }
+}
+
+impl From<String> for Expected {
+    fn from(description: String) -> Expected {
+        Expected::Other(description)
+    }
+}
+
+impl From<&str> for Expected {
+    fn from(description: &str) -> Expected {
+        Expected::Other(description.to_owned())
+    }
+}
+
 impl StorageError {
     /// Creates an error for a state machine that cannot continue, for example because it cannot
     /// decode one of its own records. `cause` is a message or any error.
@@ -94,7 +126,7 @@ impl StorageError {
     pub fn corrupt(
         path: impl Into<PathBuf>,
         offset: u64,
-        expected: impl Into<String>,
+        expected: impl Into<Expected>,
         found: impl Into<String>,
     ) -> StorageError {
         StorageError::Corrupt {
@@ -104,19 +136,10 @@ impl StorageError {
             found: found.into(),
         }
     }
-    /// Creates the `Corrupt` error for a store page that does not have the checksum `crc`.
-    pub(crate) fn damaged_page(
-        path: impl Into<PathBuf>,
-        offset: u64,
-        crc: u32,
-        found: String,
-    ) -> StorageError {
-        StorageError::corrupt(path, offset, format!("{PAGE_CHECKSUM}{crc:08x}"), found)
-    }
     /// Returns whether a page of the store failed its checksum or is unreadable. The store has
     /// recorded the page for repair, and all other pages can still be used.
     pub fn is_damaged_page(&self) -> bool {
-        matches!(self, StorageError::Corrupt { expected, .. } if expected.starts_with(PAGE_CHECKSUM))
+        matches!(self, StorageError::Corrupt { expected: Expected::PageChecksum(_), .. })
     }
     /// Returns whether the disk was full, or a disk quota was reached. The caller may then free some
     /// space and continue.
@@ -124,5 +147,29 @@ impl StorageError {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, StorageError::Io { source, .. }
             if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_page_is_recognized_by_its_type_and_not_by_its_text() {
+        let page = StorageError::corrupt("/db", 8192, Expected::PageChecksum(0xbeef), "zeros");
+        let other = StorageError::corrupt("/db", 8192, "a page with checksum 0000beef", "zeros");
+
+        assert_eq!(page.to_string(), other.to_string());
+        assert!(page.is_damaged_page());
+        assert!(!other.is_damaged_page());
+    }
+
+    #[test]
+    fn the_loss_of_both_meta_pages_is_not_a_repairable_page() {
+        let error = StorageError::corrupt("/db", 0, Expected::MetaPage, "zeros");
+
+        let message = "/db is damaged at offset 0: expected a valid meta page, found zeros";
+        assert_eq!(error.to_string(), message);
+        assert!(!error.is_damaged_page());
     }
 }

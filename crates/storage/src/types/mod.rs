@@ -5,7 +5,7 @@ pub mod group_map;
 pub mod limits;
 pub mod map;
 
-pub use error::StorageError;
+pub use error::{Expected, StorageError};
 pub use quorate_raft::types::{
     ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
 };

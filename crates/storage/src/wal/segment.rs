@@ -51,7 +51,7 @@ pub(super) fn damage(
     expected: impl Into<String>,
     found: impl Into<String>,
 ) -> StorageError {
-    StorageError::corrupt(path, offset, expected, format!("{}; {ADVICE}", found.into()))
+    StorageError::corrupt(path, offset, expected.into(), format!("{}; {ADVICE}", found.into()))
 }
 
 /// One group's hard state and log bounds at the start of a segment.
