@@ -5,6 +5,7 @@ use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::types::{GroupId, StorageError};
 use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::types::Expected;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -29,9 +30,7 @@ pub fn without_newest_meta(
         Ok(older) => older,
         // The remaining meta page is invalid, after a torn write. There is no older checkpoint to
         // verify.
-        Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
-            return Ok(());
-        }
+        Err(StorageError::Corrupt { expected: Expected::MetaPage, .. }) => return Ok(()),
         Err(error) => {
             return Err(format!(
                 "the store does not open without checkpoint {checkpoint}: {error}"
