@@ -74,10 +74,16 @@ impl Bits {
             }
             self.0.resize(index + 1, 0);
         }
+
         let old = self.0[index];
         let mask = 1 << (page % 64);
         self.0[index] = if value { old | mask } else { old & !mask };
         old != self.0[index]
+    }
+    pub fn insert_range(&mut self, pages: Range<u64>) {
+        for page in pages {
+            self.set(page, true);
+        }
     }
     pub fn word(&self, index: usize) -> u64 {
         self.0.get(index).copied().unwrap_or(0)
@@ -160,10 +166,11 @@ impl Allocator {
     /// Reads the free-space map from the file, unless it has been read already.
     pub fn ensure_read(&mut self, pager: &Pager) -> Result<(), StorageError> {
         let Some((newest, older)) = &self.source else { return Ok(()) };
+
         // If a checkpoint's free-space map is damaged, assume that the checkpoint uses every page.
         let stored = unless_damaged(StoredMap::read(pager, newest))?;
         self.has_leaks |= stored.is_none();
-        let index = newest.space.filter(|_| stored.is_some());
+        let index = if stored.is_some() { newest.space } else { None };
         let mut map = stored.unwrap_or_else(|| {
             probe("recovery/store-free-space-map-assumed-full");
             self.dirty.extend(0..newest.high.div_ceil(chunk_pages()) as usize);
@@ -174,6 +181,9 @@ impl Allocator {
                 self.dirty.insert(0);
             }
         }
+
+        // The store falls back to the older checkpoint if the newest meta page is lost, so hold the
+        // pages that only the older one uses.
         let mut freed: Vec<(u64, u32)> = Vec::new();
         if let Some(older) = older {
             let before = unless_damaged(StoredMap::read(pager, older))?;
@@ -181,6 +191,7 @@ impl Allocator {
                 probe("recovery/store-older-map-assumed-full");
             }
             let before = before.unwrap_or_else(|| StoredMap::full(older));
+
             for index in 0..before.used.0.len() {
                 let gone = before.used.word(index) & !map.used.word(index);
                 for bit in (0..64).filter(|bit| gone >> bit & 1 != 0) {
@@ -193,8 +204,11 @@ impl Allocator {
                 }
             }
         }
+
         let checkpoint = newest.checkpoint;
-        (self.used, self.chunks, self.index) = (map.used, map.chunks, index);
+        self.used = map.used;
+        self.chunks = map.chunks;
+        self.index = index;
         self.pages = self.pages.max(self.used.top()).max(self.held.top());
         self.free = self.pages - self.used.count() - self.held.count();
         for (page, pages) in freed {
@@ -218,9 +232,9 @@ impl Allocator {
     /// number `checkpoint`.
     pub fn free_unreferenced(&mut self, checkpoint: u64, mut referenced: Bits) {
         for at in self.map_pages() {
-            (at.page..at.page + u64::from(at.pages))
-                .for_each(|page| _ = referenced.set(page, true));
+            referenced.insert_range(at.page..at.page + u64::from(at.pages));
         }
+
         for page in META_PAGES..self.used.top() {
             if self.used.get(page) && !self.loose.get(page) && !referenced.get(page) {
                 self.defer(checkpoint, Extent { page, pages: 1, written_by: 0 });
@@ -235,7 +249,8 @@ impl Allocator {
     /// Restarts the search for free pages at the beginning of the file. Preferring low pages lets
     /// the end of the file become free, so that it can be truncated.
     pub fn rewind(&mut self) {
-        (self.next, self.first_discarded) = (META_PAGES, u64::MAX);
+        self.next = META_PAGES;
+        self.first_discarded = u64::MAX;
     }
 
     /// Moves the search for free pages back to those that `discard` has freed. Returns its previous
@@ -269,11 +284,13 @@ impl Allocator {
             assert!(self.is_free(page), "page {page} is handed out twice");
             self.set_used(page, true);
         }
+
         if start + want > self.pages {
             self.free += start + want - self.pages;
             self.pages = start + want;
         }
         self.free -= want;
+
         // Start the next search for free pages after this allocation. The exception is an
         // allocation of more than two pages while the disk is short of space: it may have skipped
         // short runs of free pages, which smaller allocations should still find.
@@ -302,6 +319,7 @@ impl Allocator {
             dirty: BTreeSet::new(),
             ..*self
         };
+
         let end = extents.map(|pages| copy.allocate(pages) + u64::from(pages)).max();
         let end = end.unwrap_or(0);
         (copy.pages, self.next.min(end)..end)
@@ -309,9 +327,11 @@ impl Allocator {
 
     /// Returns the runs of free pages within `pages`, except those that are too short to be reused.
     pub fn usable_runs(&self, pages: Range<u64>) -> Vec<Range<u64>> {
-        let (mut runs, mut page) = (Vec::new(), pages.start);
+        let mut runs = Vec::new();
+        let mut page = pages.start;
         while page < pages.end {
             let end = (page..pages.end).find(|page| !self.is_free(*page)).unwrap_or(pages.end);
+
             // A run at either end may continue outside `pages`.
             let is_usable =
                 page == pages.start || end == pages.end || end - page >= self.hole_min();
@@ -325,10 +345,8 @@ impl Allocator {
 
     /// Returns the length in pages below which a run of free pages is not reused.
     fn hole_min(&self) -> u64 {
-        let any = self.tight
-            || self.shrink_target.is_some()
-            || self.free > (self.pages / 4).min(FREE_PAGES_MAX);
-        if any { 1 } else { HOLE_PAGES_MIN }
+        let is_much_free = self.free > (self.pages / 4).min(FREE_PAGES_MAX);
+        if self.tight || self.shrink_target.is_some() || is_much_free { 1 } else { HOLE_PAGES_MIN }
     }
 
     /// Returns the number of pages that can be allocated now, and the number that the next
@@ -344,9 +362,11 @@ impl Allocator {
         if self.run_at(self.next, want) == want {
             return self.next;
         }
+
         let hole = want.max(self.hole_min());
         let mut page = self.next;
         while page < self.pages {
+            // Skip a whole word of the bitmaps if none of its pages is free.
             if page.is_multiple_of(64) {
                 let index = (page / 64) as usize;
                 if self.used.word(index) | self.held.word(index) == u64::MAX {
@@ -354,6 +374,7 @@ impl Allocator {
                     continue;
                 }
             }
+
             let run = self.run_at(page, hole);
             // A run of free pages at the end of the file is always long enough, because the file
             // can grow.
@@ -362,6 +383,7 @@ impl Allocator {
             }
             page += run + 1;
         }
+
         // No suitable run of free pages was found, so append to the file. Do not wrap around to the
         // pages before `next`: appending keeps this checkpoint's writes sequential, and the next
         // checkpoint will use those pages.
@@ -481,6 +503,7 @@ impl Allocator {
         if self.source.is_some() || self.pages < top + least {
             return None;
         }
+
         self.free -= self.pages - top;
         self.pages = top;
         Some(top)
@@ -502,6 +525,7 @@ impl Allocator {
                 self.dirty.insert(0);
             }
         }
+
         // Allocating and freeing the map's own pages changes the map, so repeat until no more
         // chunks become dirty.
         loop {
@@ -518,6 +542,7 @@ impl Allocator {
                 }
                 self.dirty.insert(gone);
             }
+
             let pending: Vec<usize> = self
                 .dirty
                 .iter()
@@ -527,11 +552,13 @@ impl Allocator {
             if self.dirty.is_empty() && self.index.is_some() {
                 return self.encoded_map(Vec::new());
             }
+
             let need = u32::try_from((HEADER_BYTES + PageRef::BYTES * count).div_ceil(PAGE_BYTES))
                 .expect("an index of 16 TiB");
             if pending.is_empty() && index_at.is_some_and(|(_, pages)| pages >= need) {
                 break;
             }
+
             self.chunks.resize(self.chunks.len().max(count), None);
             for chunk in pending {
                 if let Some(old) = self.chunks[chunk].take() {
@@ -539,6 +566,7 @@ impl Allocator {
                 }
                 placed.insert(chunk, self.allocate(1));
             }
+
             match index_at {
                 Some((_, pages)) if pages >= need => {}
                 Some((page, pages)) => {
@@ -553,12 +581,14 @@ impl Allocator {
                 }
             }
         }
+
         let mut images = Vec::new();
         for (chunk, page) in &placed {
             let image = self.encode_chunk(*chunk, *page, checkpoint);
             self.chunks[*chunk] = Some(reference(&image, *page, checkpoint));
             images.push((*page, image));
         }
+
         let (page, pages) = index_at.expect("the loop ends with an index");
         let mut image = vec![0; pages as usize * PAGE_BYTES];
         header(&mut image, INDEX_MAGIC, self.chunks.len() as u32, page, checkpoint);
@@ -568,6 +598,7 @@ impl Allocator {
         }
         self.index = Some(reference(&image, page, checkpoint));
         images.push((page, image));
+
         images.sort_by_key(|(page, _)| *page);
         self.dirty.clear();
         self.encoded_map(images)
@@ -575,6 +606,7 @@ impl Allocator {
 
     fn encoded_map(&self, images: Vec<(u64, Vec<u8>)>) -> EncodedFreeMap {
         let (used, held) = (self.used.count(), self.held.count());
+
         // Every page is used, held (freed but not yet reusable) or free, and every held page is
         // listed in `deferred`, so it will be released.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
@@ -585,6 +617,7 @@ impl Allocator {
             self.deferred.pages_freed_up_to(u64::MAX),
             "pages held, and those that a checkpoint did without"
         );
+
         EncodedFreeMap {
             images,
             index: self.index,
@@ -605,6 +638,7 @@ impl Allocator {
     fn encode_chunk(&self, chunk: usize, page: u64, checkpoint: u64) -> Vec<u8> {
         let mut image = vec![0; PAGE_BYTES];
         header(&mut image, CHUNK_MAGIC, chunk as u32, page, checkpoint);
+
         // A chunk holds a whole number of the bitmap's `u64`s, starting with the one at `first`.
         let words = chunk_pages() as usize / 64;
         let first = chunk * words;
@@ -641,7 +675,7 @@ impl StoredMap {
     /// a free-space map that is damaged.
     fn full(meta: &Meta) -> StoredMap {
         let mut used = Bits::default();
-        (0..meta.high).for_each(|page| _ = used.set(page, true));
+        used.insert_range(0..meta.high);
         StoredMap { used, chunks: Vec::new() }
     }
 
@@ -663,6 +697,7 @@ impl StoredMap {
             }
             Err(pager.corrupt(at.offset(), format!("{what} {number}"), "invalid data".into()))
         };
+
         let capacity = (image.len() - HEADER_BYTES) / PageRef::BYTES;
         if meta.chunks > capacity as u64 {
             let found = format!("{} chunks", meta.chunks);
@@ -679,12 +714,14 @@ impl StoredMap {
             &index,
             "an index page of the free-space map with a chunk count of",
         )?;
+
         for chunk in 0..meta.chunks as usize {
             let at = PageRef::decode(&image[HEADER_BYTES + PageRef::BYTES * chunk..]);
             if at.page == 0 {
                 map.chunks.push(None);
                 continue;
             }
+
             let bits = pager.read_extent_from(source, &at)?;
             check(&bits, CHUNK_MAGIC, chunk as u32, &at, "free-space map chunk")?;
             let first = chunk as u64 * chunk_pages();
@@ -697,6 +734,7 @@ impl StoredMap {
             }
             map.chunks.push(Some(at));
         }
+
         let pages = pager.file_pages.load(Ordering::Acquire);
         if map.used.top() > pages {
             let found = format!("page {} marked as used", map.used.top() - 1);

@@ -85,6 +85,8 @@ impl Buffered {
             self.buffer.set(key, &value, true)?;
             return self.sweep();
         }
+
+        // A live entry may have a buffered value, which would hide the new one.
         if self.tree.set(key, &value, live)? {
             self.buffer.remove(key)?;
         }
@@ -104,6 +106,7 @@ impl Buffered {
         if self.buffer.bytes() <= capacity || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
             return Ok(());
         }
+
         for _ in 0..SWEPT_AT_ONCE {
             self.sweep_key = match self.first_from(&self.sweep_key)? {
                 Some(key) => key,
@@ -127,8 +130,9 @@ impl Buffered {
     /// Checks that every key in the buffer has its `live` flag set, both there and in the main
     /// tree. Reads the whole buffer.
     pub fn verify(&self) -> Result<(), StorageError> {
-        let (mut cursor, mut main_finder) =
-            (self.buffer.view().cursor_once(), self.tree.view().finder());
+        let mut cursor = self.buffer.view().cursor_once();
+        let mut main_finder = self.tree.view().finder();
+
         cursor.seek_first()?;
         while let Some((key, _, live)) = cursor.next()? {
             self.expect_live(main_finder.get(&key)?.is_some_and(|item| item.live) && live)?;

@@ -85,6 +85,7 @@ impl BulkLoader {
             let found = format!("key {} out of order", self.entries);
             return Err(StorageError::corrupt(path, 0, "entries in ascending order", found));
         }
+
         let max = self.store.pager().shape.leaf_bytes;
         let cost = Slotted::cost_of(key.len(), value.len());
         let full = |level: &Level| level.body.len() > 0 && level.body.used_bytes() + cost > max;
@@ -94,10 +95,12 @@ impl BulkLoader {
             let next = separator(&self.last_key, key);
             self.close(0, next)?;
         }
+
         let leaf = &mut self.levels[0];
         leaf.body.push(key, value, live);
         leaf.entries += 1;
         leaf.live += u64::from(live);
+
         self.entries += 1;
         self.live += u64::from(live);
         self.last_key.clear();
@@ -125,6 +128,7 @@ impl BulkLoader {
         if level == self.levels.len() {
             self.levels.push(Level::new(Vec::new(), max));
         }
+
         let cost = Slotted::cost_of(separator.len(), ChildRecord::BYTES);
         let body = &self.levels[level].body;
         // An inner node gets at least two children, however long their keys are, so that each level
@@ -132,6 +136,8 @@ impl BulkLoader {
         if body.len() >= 2 && body.used_bytes() + cost > max {
             self.close(level, separator.clone())?;
         }
+
+        // An inner node's first key is stored as empty.
         let inner = &mut self.levels[level];
         let key: &[u8] = if inner.body.len() == 0 { b"" } else { &separator };
         inner.body.push(key, &record.encode(), false);
@@ -155,11 +161,14 @@ impl BulkLoader {
         while level < self.levels.len() {
             let top = level + 1 == self.levels.len();
             let full = std::mem::replace(&mut self.levels[level], Level::new(Vec::new(), 0));
+
+            // The root must have at least two children, so an only child becomes the root.
             if top && level > 0 && full.body.len() == 1 {
                 let page = full.body.record(0).page;
                 root = self.root(page, level - 1);
                 break;
             }
+
             if full.body.len() > 0 {
                 let record = self.write(level, &full)?;
                 if top {
@@ -170,8 +179,9 @@ impl BulkLoader {
             }
             level += 1;
         }
+
         self.writer.flush(&self.store.0)?;
-        self.loose.finish(root.page().map(|page| (page, root.level)).into_iter().collect());
+        self.loose.finish(root.page_and_level().into_iter().collect());
         let BulkLoader { store, group, kind, loose, .. } = self;
         Ok(Tree::new(store, group, kind, root, vec![loose]))
     }

@@ -63,6 +63,7 @@ impl Cache {
         if slot.at != *at {
             return None;
         }
+
         slot.used = true;
         Some(Arc::clone(&slot.node))
     }
@@ -72,6 +73,7 @@ impl Cache {
         if let Some(&index) = shard.by_page.get(&at.page) {
             self.bytes.fetch_sub(shard.take(index).bytes as u64, Ordering::Relaxed);
         }
+
         if shard.slots.len() < shard.slots.capacity() / 4 {
             shard.slots.shrink_to_fit();
             shard.by_page.shrink_to_fit();
@@ -83,6 +85,7 @@ impl Cache {
         if self.bytes() <= limit as u64 {
             return;
         }
+
         for shard in &self.shards {
             let mut dropped = Vec::new();
             let mut shard = shard.lock().expect("no holder panics");
@@ -105,6 +108,7 @@ impl Cache {
         if bytes > (limit / SHARDS).max(ALWAYS_BYTES) {
             return;
         }
+
         // Dropping a node may free megabytes, so do that after releasing the lock.
         let mut dropped = Vec::new();
         let mut shard = self.shard(at.page).lock().expect("no holder panics");
@@ -112,14 +116,17 @@ impl Cache {
         if let Some(&old) = shard.by_page.get(&at.page) {
             dropped.push(shard.take(old));
         }
+
         let index = shard.slots.len();
         shard.slots.push(Slot { at, node, bytes, used: false });
         shard.by_page.insert(at.page, index);
         shard.bytes += bytes;
+
         while shard.bytes > limit / SHARDS && shard.slots.len() > 1 {
             let victim = shard.victim(at.page);
             dropped.push(shard.take(victim));
         }
+
         let after = shard.bytes;
         drop(shard);
         if after >= before {

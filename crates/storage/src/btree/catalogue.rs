@@ -37,6 +37,7 @@ impl Catalogue {
     /// Returns the part of the catalogue for `groups`, or all of it for `None`.
     pub fn part(&self, groups: Option<&BTreeSet<GroupId>>) -> Catalogue {
         let Some(groups) = groups else { return self.clone() };
+
         let mut part = Catalogue { root: self.root.clone(), ..Catalogue::default() };
         for &group in groups {
             let trees = self.trees.range((group, TreeKind(0))..=(group, TreeKind(u8::MAX)));
@@ -55,6 +56,7 @@ impl Catalogue {
         for group in old.metas.keys().filter(|group| !new.metas.contains_key(group)) {
             self.metas.remove(group);
         }
+
         self.trees.extend(new.trees);
         // Insert only the group metadata that has changed. Unchanged metadata keeps its existing
         // heap allocation.
@@ -98,6 +100,7 @@ fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
     page.encode(&mut out);
     out[24..32].copy_from_slice(&root.entries.to_le_bytes());
     out[32..40].copy_from_slice(&root.live.to_le_bytes());
+
     // Pack two fields into one `u64`: the root's level in the low byte, and the tree's page count
     // in the other seven bytes.
     let pages = u64::try_from(root.pages).unwrap_or(0).min(TREE_PAGES_MAX);
@@ -109,19 +112,24 @@ fn decode_root(bytes: &[u8]) -> Option<Root> {
     if let Some(entries) = bytes.strip_prefix(&NO_PAGE) {
         return inline::root(entries);
     }
-    if bytes.len() != ROOT_BYTES {
+
+    if bytes.len() != ROOT_BYTES || bytes[40] > LEVEL_MAX {
         return None;
     }
-    let level = Some(bytes[40]).filter(|level| *level <= LEVEL_MAX)?;
+
+    let level = bytes[40];
+    let totals = (u64_at(bytes, 24), u64_at(bytes, 32));
     let pages = (u64_at(bytes, 40) >> 8).min(TREE_PAGES_MAX) as i64;
-    Some(stored_root(PageRef::decode(bytes), level, (u64_at(bytes, 24), u64_at(bytes, 32)), pages))
+    Some(stored_root(PageRef::decode(bytes), level, totals, pages))
 }
 
 /// Returns the root reference and level from a catalogue entry, if the entry describes a tree.
 #[cfg(any(test, feature = "inside"))]
 pub(super) fn reference(key: &[u8], value: &[u8]) -> Option<(PageRef, u8)> {
-    let root = decode_root(value).filter(|_| key.first() == Some(&b'T'))?;
-    Some((root.page()?, root.level))
+    if key.first() != Some(&b'T') {
+        return None;
+    }
+    decode_root(value)?.page_and_level()
 }
 
 fn group_of(bytes: &[u8]) -> GroupId {
@@ -138,12 +146,14 @@ pub(super) fn root_of(meta: &Meta) -> Root {
 
 pub(super) fn read(pager: &Pager, meta: &Meta) -> Result<Catalogue, StorageError> {
     let mut catalogue = Catalogue { root: root_of(meta), ..Catalogue::default() };
+
     // Limit the number of pages read, so that a corrupt catalogue cannot cause endless reading. A
     // valid tree references each page once, so it never has more pages than the file.
     let mut pages_left = pager.file_pages.load(Ordering::Acquire);
     if let Some(page) = meta.catalogue {
         read_below(pager, &page, meta.catalogue_level, &mut pages_left, &mut catalogue)?;
     }
+
     // Rebuild the `BTreeMap`s to save memory, because inserting keys in order leaves their nodes
     // half empty.
     catalogue.trees = catalogue.trees.into_iter().collect();
@@ -163,24 +173,30 @@ fn read_below(
         return Err(pager.corrupt(at.offset(), "a valid catalogue tree".into(), found));
     };
     *pages_left = left;
+
     let node: Node = pager.read(at, level)?;
     for i in 0..node.body.len() {
         if level > 0 {
             read_below(pager, &node.body.record(i).page, level - 1, pages_left, into)?;
             continue;
         }
+
         let (key, value) = (node.body.key(i), node.body.value(i));
-        let known = match (key.first(), key.len()) {
-            (Some(b'T'), 10) => decode_root(value).map(|root| {
-                into.trees.insert((group_of(&key[1..]), TreeKind(key[9])), root);
-            }),
+        let is_known = match (key.first(), key.len()) {
+            (Some(b'T'), 10) => match decode_root(value) {
+                Some(root) => {
+                    into.trees.insert((group_of(&key[1..]), TreeKind(key[9])), root);
+                    true
+                }
+                None => false,
+            },
             (Some(b'G'), 9) => {
                 into.metas.insert(group_of(&key[1..]), value.into());
-                Some(())
+                true
             }
-            _ => None,
+            _ => false,
         };
-        if known.is_none() {
+        if !is_known {
             let found = format!(
                 "an unrecognized key in the store file's list of B-trees (key {key:02x?}, \
                  entry {i} of the page)"

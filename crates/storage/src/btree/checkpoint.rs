@@ -173,6 +173,7 @@ impl Store {
     ) -> CheckpointJob {
         let mut listed = trees.iter().map(|tree| &tree.0).chain(metas.keys());
         assert!(listed.all(|group| part.contains(group)), "a group is listed and passed over");
+
         self.0.state().part = Some(part);
         CheckpointJob::new(self.clone(), trees, metas)
     }
@@ -194,12 +195,14 @@ impl CheckpointJob {
         let was_busy = store.0.busy.swap(true, Ordering::AcqRel);
         assert!(!was_busy, "two checkpoints at a time");
         let checkpoint = store.checkpoint() + 1;
+
         // If the store is poisoned, an earlier checkpoint with this same number has failed and may
         // already have begun this epoch. An epoch must not begin twice. This job's first step will
         // report the error.
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
+
         let format = store.0.state().format;
         CheckpointJob {
             checkpoint,
@@ -237,6 +240,7 @@ impl CheckpointJob {
         let meta = Meta { format: self.format, checkpoint: self.checkpoint, ..state.meta.clone() };
         self.catalogue.root = state.catalogue.root.clone();
         drop(state);
+
         self.in_use_before = meta.used as i64;
         self.phase = Phase::WriteMeta(meta);
         self
@@ -250,6 +254,7 @@ impl CheckpointJob {
         self.before = state.catalogue.part(state.part.as_ref());
         drop(state);
         self.catalogue = self.before.clone();
+
         let mut unlisted = self.catalogue.trees.clone();
         for (group, kind, view) in &self.trees {
             let key = (*group, *kind);
@@ -257,6 +262,7 @@ impl CheckpointJob {
             let root = view.root().clone();
             let loose = || view.loose().iter().filter(|pages| !pages.is_owned());
             let loose_subtrees = loose().flat_map(|pages| pages.subtrees()).copied();
+
             if root.child.is_none() {
                 // Empty trees are not stored, so delete any stored version of this one.
                 unlisted.extend(stored.map(|stored| (key, stored)));
@@ -266,12 +272,14 @@ impl CheckpointJob {
                 let fresh = view.epoch() + 1 >= self.checkpoint;
                 assert!(fresh, "a view from before the last checkpoint is to be the next one");
                 let mut old: Vec<(PageRef, u8)> = Vec::new();
-                old.extend(stored.and_then(|stored| Some((stored.page()?, stored.level))));
+                old.extend(stored.and_then(|stored| stored.page_and_level()));
                 old.extend(loose_subtrees);
                 self.waiting.push_back(Changed { key, root, old });
             }
+
             self.loose.extend(loose().cloned());
         }
+
         self.dropped.extend(unlisted);
         Phase::NextTree
     }
@@ -292,6 +300,7 @@ impl CheckpointJob {
             let path = self.store.path().to_path_buf();
             return Err(StorageError::Poisoned { path });
         }
+
         match self.advance() {
             Ok(step) => Ok(step),
             Err(error) => {
@@ -317,12 +326,14 @@ impl CheckpointJob {
             store.pager.file.sync_data()?;
             return Ok(Step::More);
         }
+
         let (writes, bytes) = (self.writer.writes, self.writer.bytes);
         for _ in 0..buggify::limit("checkpoint-step", NODES_PER_STEP, 4) {
             let phase = std::mem::replace(&mut self.phase, Phase::Finished);
             let (next, pause) = self.run_phase(&store, phase)?;
             self.phase = next;
             self.unsynced += self.writer.bytes - bytes;
+
             if let Phase::Finished = self.phase {
                 self.finished = true;
                 store.busy.store(false, Ordering::Release);
@@ -355,12 +366,15 @@ impl CheckpointJob {
                 if !walk.advance(store, &mut self.writer)? {
                     return Ok((Phase::Tree(changed, walk), false));
                 }
+
                 let page = changed.root.page().expect("the walk has written the root");
                 let Changed { key, root, old } = changed;
                 let value = catalogue::encode_tree(&root);
                 self.put(store, &catalogue::tree_key(key.0, key.1), &value)?;
                 let root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 self.catalogue.trees.insert(key, root);
+
+                // Writing the tree did not visit the nodes below a spilled inner node.
                 super::loose::keep_children(&self.loose, page.page, &mut walk.kept);
                 let diff = Diff { old, kept: walk.kept, new: Some(page) };
                 Ok((Phase::Freeing { then_catalogue: false, diff }, false))
@@ -376,15 +390,17 @@ impl CheckpointJob {
                 if !walk.advance(store, &mut self.writer)? {
                     return Ok((Phase::Catalogue(walk, old), false));
                 }
+
                 let root = &mut self.catalogue.root;
                 if let Some(page) = root.page() {
                     *root = stored_root(page, root.level, (root.entries, root.live), root.pages);
                 }
-                let old = old.page().map(|page| (page, old.level)).into_iter().collect();
+
+                let old = old.page_and_level().into_iter().collect();
                 let diff = Diff { old, kept: walk.kept, new: self.catalogue.root.page() };
                 Ok((Phase::Freeing { then_catalogue: true, diff }, false))
             }
-            Phase::Reclaim => self.reclaim(store).map(|was_needed| (Phase::FreeMap, was_needed)),
+            Phase::Reclaim => Ok((Phase::FreeMap, self.reclaim(store)?)),
             Phase::FreeMap => Ok((self.finish_free_map(store)?, false)),
             Phase::Flush(mut images, meta) => {
                 if let Some((page, image)) = images.pop_front() {
@@ -395,7 +411,8 @@ impl CheckpointJob {
                 Ok((Phase::Copy(meta), true))
             }
             Phase::Copy(meta) => {
-                self.copy_essential_pages(store).map(|()| (Phase::Sync(meta), false))
+                self.copy_essential_pages(store)?;
+                Ok((Phase::Sync(meta), false))
             }
             Phase::Sync(meta) => {
                 store.pager.file.sync_data()?;
@@ -405,6 +422,7 @@ impl CheckpointJob {
                 let newest = store.state().meta.clone();
                 assert_ne!(meta.page(), newest.page(), "the newest meta page is overwritten");
                 assert!(meta.format >= newest.format, "the store's format is lowered");
+
                 let offset = meta.page() * PAGE_BYTES as u64;
                 probe("recovery/store-meta-written");
                 store.pager.file.write_at(&[&meta.encode()], offset)?;
@@ -419,6 +437,7 @@ impl CheckpointJob {
                 let high = store.state().meta.high;
                 let mut reserved = store.reserved();
                 reserved.checkpoint = Vec::new();
+
                 let mut space = store.space();
                 // Do not truncate during a bulk load, because the disk space reserved for the load
                 // may be at the end of the file.
@@ -446,13 +465,16 @@ impl CheckpointJob {
             let walk = Walk::new(&changed.root);
             return Ok(Phase::Tree(changed, walk));
         }
+
         if let Some((key, root)) = self.dropped.pop_front() {
             self.remove(store, &catalogue::tree_key(key.0, key.1))?;
             self.catalogue.trees.remove(&key);
-            let old = root.page().map(|page| (page, root.level)).into_iter().collect();
+            let old = root.page_and_level().into_iter().collect();
             let diff = Diff { old, kept: Set::default(), new: None };
             return Ok(Phase::Freeing { then_catalogue: false, diff });
         }
+
+        // All trees are done, so bring the groups' metadata up to date.
         let before = store.state().catalogue.root.clone();
         let gone: Vec<GroupId> = self
             .catalogue
@@ -464,6 +486,7 @@ impl CheckpointJob {
         for group in gone {
             self.remove(store, &catalogue::meta_key(group))?;
         }
+
         let metas = std::mem::take(&mut self.metas).into_iter();
         let metas = metas.map(|(group, meta)| (group, Box::from(&meta[..]))).collect();
         for (group, meta) in &metas {
@@ -472,21 +495,24 @@ impl CheckpointJob {
             }
         }
         self.catalogue.metas = metas;
+
+        // The catalogue has no `Tree` handle through which the caller could move it away from the
+        // end of the file.
         let tail = store.space().tail_start();
         if let Some(tail) = tail {
             let root = &mut self.catalogue.root;
             let moved = relocate::relocate(&store.pager, root, tail, b"", NODES_PER_STEP);
             store.state().is_catalogue_damaged |= unless_damaged(moved)?.is_none();
         }
+
         let is_damaged = std::mem::take(&mut store.state().is_catalogue_damaged);
         if is_damaged {
             probe("repair/catalogue-rebuilt");
             self.rebuild_catalogue(store)?;
         }
-        Ok(Phase::Catalogue(
-            Walk { caches_leaves: false, ..Walk::new(&self.catalogue.root) },
-            before,
-        ))
+
+        let walk = Walk { caches_leaves: false, ..Walk::new(&self.catalogue.root) };
+        Ok(Phase::Catalogue(walk, before))
     }
 
     fn put_inline(
@@ -501,6 +527,8 @@ impl CheckpointJob {
             self.put(store, &catalogue::tree_key(key.0, key.1), &catalogue::encode_tree(&root))?;
             self.catalogue.trees.insert(key, root);
         }
+
+        // An inline tree has no pages, so all the pages of its previous version are freed.
         let diff = Diff { old, kept: Set::default(), new: None };
         Ok(Phase::Freeing { then_catalogue: false, diff })
     }
@@ -541,6 +569,7 @@ impl CheckpointJob {
     fn rebuild_catalogue(&mut self, store: &StoreInner) -> Result<(), StorageError> {
         let whole = self.whole_catalogue(store);
         self.catalogue.root = Root::default();
+
         for (group, meta) in &whole.metas {
             self.put(store, &catalogue::meta_key(*group), meta)?;
         }
@@ -559,7 +588,9 @@ impl CheckpointJob {
         if !std::mem::take(&mut store.space().has_leaks) {
             return Ok(false);
         }
+
         probe("repair/leaked-pages-sought");
+        // The search may read nodes that are still in the writer's buffer.
         self.writer.flush(store)?;
         let whole = self.whole_catalogue(store);
         let roots = whole.trees.values().chain([&whole.root]);
@@ -581,9 +612,11 @@ impl CheckpointJob {
             }
             loose.owned.store(true, Ordering::Release);
         }
+
         let encoded_map = space.encode_free_map(self.checkpoint);
         store.set_file_pages(space.pages());
         drop(space);
+
         let root = &self.catalogue.root;
         let meta = Meta {
             format: self.format,
@@ -603,6 +636,7 @@ impl CheckpointJob {
     fn copy_essential_pages(&self, store: &StoreInner) -> Result<(), StorageError> {
         let mut copies = store.copies();
         let Some(copies) = copies.as_mut() else { return Ok(()) };
+
         // `copies.tree` is the tree whose pages are stored twice. If this checkpoint skips that
         // tree's group, use the tree's root from the previous checkpoint.
         let stored = || store.state().catalogue.trees.get(&copies.tree).cloned();
@@ -617,6 +651,7 @@ impl CheckpointJob {
         // `meta.used` does not. Overwriting `in_use` would lose those, so adjust it by the
         // difference.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
+
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
         state.catalogue.replace(&self.before, catalogue);
@@ -624,6 +659,7 @@ impl CheckpointJob {
         state.meta = meta;
         store.epochs.done();
         drop(state);
+
         let epochs = store.epochs.pinned();
         let mut space = store.space();
         // Allow reuse only of the pages that earlier checkpoints freed. The pages that this

@@ -46,6 +46,8 @@ impl Walk {
                 write_node(store, writer, &node, self.caches_leaves)?;
                 return Ok(self.stack.is_empty());
             }
+
+            // Descend into a dirty child. Any other child is the root of an unchanged subtree.
             let i = *next;
             *next += 1;
             let page = match node.child_in_memory(i) {
@@ -73,13 +75,15 @@ fn write_node(
     let record = |i| written_record(node, i);
     let at = writer.node(store, node.level, &node.body, record)?;
     node.set_written(at);
+
     if !node.is_leaf() {
         // Cache a copy of the inner node that refers to its children only by page. `node` itself
         // points to its children in memory, and a cached node must not keep them alive.
         let mut body = node.body.unshared();
-        for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
-        {
-            body.set_record(i, &record);
+        for i in 0..body.len() {
+            if let Some(record) = record(i) {
+                body.set_record(i, &record);
+            }
         }
         let clean = Node::clean(node.level, body, at, &store.pager.counters);
         store.pager.cache_node(at, Arc::new(clean));
@@ -114,33 +118,44 @@ impl Diff {
         if self.keeps(&at) {
             return Ok(Some(false));
         }
+
         let mut freed = vec![at];
-        let inner = (level > 0).then(|| unless_damaged(store.pager.load_once(&at, level)));
-        let inner = inner.transpose()?;
-        if let Some(Some(node)) = &inner {
-            for i in 0..node.body.len() {
-                let child = node.body.record(i).page;
-                if level > 1 {
-                    self.old.push((child, level - 1));
-                } else if !self.keeps(&child) {
-                    freed.push(child);
-                }
+        let mut is_damaged = false;
+        if level > 0 {
+            match unless_damaged(store.pager.load_once(&at, level))? {
+                Some(node) => self.examine_children(&node, &mut freed),
+                None => is_damaged = true,
             }
         }
+
         // Evict the freed nodes from the cache. They are unlikely to be read again, since only read
         // snapshots from before this checkpoint can reach them.
         freed.iter().for_each(|at| store.pager.cache.remove(at));
+
         let mut space = store.space();
         space.ensure_read(&store.pager)?;
-        if matches!(inner, Some(None)) {
+        if is_damaged {
             probe("repair/children-of-damaged-node-kept");
+            // The children of a damaged node are unknown, so they cannot be freed here.
+            space.has_leaks = true;
         }
-        // The children of a damaged node are unknown, so they cannot be freed here.
-        space.has_leaks |= matches!(inner, Some(None));
         for page in freed {
             space.defer(checkpoint, page.into());
         }
         Ok(Some(level > 0))
+    }
+
+    /// Queues the children of an inner node of the old tree. Leaves need not be read, so those that
+    /// the new tree does not use go to `freed` at once.
+    fn examine_children(&mut self, node: &Node, freed: &mut Vec<PageRef>) {
+        for i in 0..node.body.len() {
+            let child = node.body.record(i).page;
+            if node.level > 1 {
+                self.old.push((child, node.level - 1));
+            } else if !self.keeps(&child) {
+                freed.push(child);
+            }
+        }
     }
 
     fn keeps(&self, at: &PageRef) -> bool {

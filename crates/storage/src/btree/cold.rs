@@ -32,8 +32,11 @@ pub fn without_disk_waits<T>(read: impl FnOnce() -> T) -> Option<T> {
             MAY_WAIT.set(self.0);
         }
     }
-    let (before, _restore) = (cold_reads(), Restore(MAY_WAIT.replace(false)));
-    Some(read()).filter(|_| cold_reads() == before)
+
+    let before = cold_reads();
+    let _restore = Restore(MAY_WAIT.replace(false));
+    let result = read();
+    if cold_reads() == before { Some(result) } else { None }
 }
 
 /// Fills `buf` from the page cache and returns true, or returns false if the caller must read it.

@@ -32,7 +32,7 @@ fn for_each_node(
     mut visit: impl FnMut(PageRef) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let mut stack: Vec<(PageRef, u8)> =
-        roots.iter().flatten().filter_map(|root| Some((root.page()?, root.level))).collect();
+        roots.iter().flatten().filter_map(Root::page_and_level).collect();
     while let Some((at, level)) = stack.pop() {
         visit(at)?;
         if level > 0
@@ -58,6 +58,8 @@ impl Copies {
             Ok(())
         })?;
         self.add(store, &needed)?;
+
+        // Forget the other copies, so that the next checkpoint may overwrite them.
         self.offsets = needed.iter().filter_map(|at| Some((*at, *self.offsets.get(at)?))).collect();
         Ok(())
     }
@@ -71,6 +73,7 @@ impl Copies {
                 Err(error) if error.is_no_space() => return Ok(None),
                 file => file?,
             };
+
             // A killed process may have left the file or its last writes only in the page cache.
             file.sync_data()?;
             store.disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
@@ -85,7 +88,11 @@ impl Copies {
         let mut taken: Vec<(u64, u64)> =
             self.offsets.iter().map(|(at, offset)| (*offset, u64::from(at.pages) * PAGE)).collect();
         taken.sort_unstable();
-        let (mut taken, mut end, mut writes) = (taken.into_iter().peekable(), 0, Vec::new());
+        let mut taken = taken.into_iter().peekable();
+
+        // Place each new copy in the next gap that fits it, between the copies that are still needed.
+        let mut end = 0;
+        let mut writes = Vec::new();
         for at in pages.iter().filter(|at| !self.offsets.contains_key(at)) {
             let Some(image) = unless_damaged(store.pager.read_extent(at))? else { continue };
             let length = image.len() as u64;
@@ -95,6 +102,7 @@ impl Copies {
             writes.push((*at, end, image));
             end += length;
         }
+
         if writes.is_empty() || end > FILE_BYTES_MAX {
             return Ok(());
         }
@@ -103,6 +111,7 @@ impl Copies {
             probe("repair/second-copies-lack-space");
             return Ok(());
         }
+
         for (at, offset, image) in writes {
             debug_assert!(
                 self.offsets.iter().all(|(other, start)| offset + image.len() as u64 <= *start
@@ -133,12 +142,16 @@ impl Store {
     pub(super) fn compare_copies(&self) -> Result<bool, StorageError> {
         let mut copies = self.0.copies();
         let Some(copies) = copies.as_mut() else { return Ok(false) };
+
+        // End any fallback on the copies, which would hide a damaged original.
         self.pager().read_copies_from(None);
         if !self.0.disk.exists(&path_for(self.path()))? {
             copies.file = None;
         }
         let Some(file) = copies.open(&self.0)? else { return Ok(false) };
-        let (pager, images) = (self.pager(), Images::read(&*file)?);
+        let pager = self.pager();
+        let images = Images::read(&*file)?;
+
         let state = self.0.state();
         let roots = [
             Some(catalogue::root_of(&state.meta)),
@@ -146,16 +159,19 @@ impl Store {
         ];
         drop(state);
 
-        let (mut needed, mut was_damaged, mut needs_copies) = (Vec::new(), false, false);
+        let mut needed = Vec::new();
+        let mut was_damaged = false;
+        let mut needs_copies = false;
         for_each_node(pager, roots, |at| {
             needed.push(at);
             let Some((offset, image)) = images.find(&at) else {
-                if copies.offsets.contains_key(&at) {
+                if copies.offsets.remove(&at).is_some() {
                     probe("repair/second-copy-damaged");
+                    was_damaged = true;
                 }
-                was_damaged |= copies.offsets.remove(&at).is_some();
                 return Ok(());
             };
+
             copies.offsets.insert(at, offset);
             if pager.is_damaged(&at)? {
                 probe("repair/essential-page-rewritten");
@@ -167,7 +183,8 @@ impl Store {
         })?;
 
         pager.read_copies_from(needs_copies.then_some(images));
-        copies.add(&self.0, &needed).map(|()| was_damaged)
+        copies.add(&self.0, &needed)?;
+        Ok(was_damaged)
     }
 
     /// Rewrites the damaged page at `at` from its second copy in `<store>.copies`. Returns false if
@@ -176,6 +193,7 @@ impl Store {
         let copies = self.0.copies();
         let place = copies.as_ref().and_then(|it| it.file.as_ref().zip(it.offsets.get(at)));
         let Some((file, &offset)) = place else { return Ok(false) };
+
         probe("repair/page-taken-from-second-copy");
         let mut image = vec![0; at.pages as usize * PAGE_BYTES];
         Source::Cache.read_around_errors(&**file, &mut image, offset)?;

@@ -41,9 +41,11 @@ impl Images {
         let length = file.len()?.min(FILE_BYTES_MAX) / PAGE * PAGE;
         let mut bytes = vec![0; length as usize];
         Source::Device.read_around_errors(file, &mut bytes, 0)?;
+
         let mut offsets: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (n, page) in bytes.chunks(PAGE_BYTES).enumerate() {
-            offsets.entry((u64_at(page, 8), u64_at(page, 16))).or_default().push(n * PAGE_BYTES);
+            let (page_number, checkpoint) = (u64_at(page, 8), u64_at(page, 16));
+            offsets.entry((page_number, checkpoint)).or_default().push(n * PAGE_BYTES);
         }
         Ok(Images { bytes: bytes.into(), offsets })
     }

@@ -49,20 +49,25 @@ impl View {
         &self,
         keys: R,
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> + use<K, R> {
-        let (mut cursor, mut is_first) = (Some(self.cursor()), true);
+        let mut cursor = Some(self.cursor());
+        let mut is_first = true;
         std::iter::from_fn(move || {
+            // The cursor is put back only after an entry in the range, so an error or the end of
+            // the range ends the iterator.
             let mut walk = cursor.take()?;
-            let mut step = || {
-                if std::mem::take(&mut is_first) {
-                    match keys.start_bound() {
-                        Bound::Included(key) => walk.seek(key.as_ref())?,
-                        Bound::Excluded(key) => walk.seek(&[key.as_ref(), &[0]].concat())?,
-                        Bound::Unbounded => walk.seek_first()?,
-                    }
+            if std::mem::take(&mut is_first) {
+                let sought = match keys.start_bound() {
+                    Bound::Included(key) => walk.seek(key.as_ref()),
+                    // Appending a zero gives the lowest key that is greater.
+                    Bound::Excluded(key) => walk.seek(&[key.as_ref(), &[0]].concat()),
+                    Bound::Unbounded => walk.seek_first(),
+                };
+                if let Err(error) = sought {
+                    return Some(Err(error));
                 }
-                walk.next()
-            };
-            let (key, value, _) = match step().transpose()? {
+            }
+
+            let (key, value, _) = match walk.next().transpose()? {
                 Ok(entry) => entry,
                 Err(error) => return Some(Err(error)),
             };
@@ -71,10 +76,12 @@ impl View {
                 Bound::Excluded(end) => key[..] < *end.as_ref(),
                 Bound::Unbounded => true,
             };
-            is_inside.then(|| {
-                cursor = Some(walk);
-                Ok((key, value))
-            })
+            if !is_inside {
+                return None;
+            }
+
+            cursor = Some(walk);
+            Some(Ok((key, value)))
         })
     }
 }
@@ -114,6 +121,7 @@ impl Cursor {
             if node.is_leaf() {
                 return position.min(node.body.len() as u64) as usize;
             }
+
             let mut child = 0;
             while child < end_of(node) && position >= node.body.record(child).entries {
                 position -= node.body.record(child).entries;
@@ -146,6 +154,7 @@ impl Cursor {
                 self.leaf = Some((node, at));
                 return Ok(());
             }
+
             let child = self.view.pager().child_on_walk(&node, at, &mut self.bytes_left)?;
             self.path.push((node, at));
             node = child;
@@ -191,10 +200,13 @@ impl Cursor {
         at: usize,
         ahead: Range<usize>,
     ) -> Result<Arc<Node>, StorageError> {
-        let (pager, parent, before) = (self.view.pager(), &self.path[depth].0, cold_reads());
+        let pager = self.view.pager();
+        let parent = &self.path[depth].0;
+        let cold_before = cold_reads();
         let child = pager.child_on_walk(parent, at, &mut self.bytes_left);
-        // Also if the read has failed because this thread may not wait.
-        if parent.level == 1 && cold_reads() != before {
+
+        // Prefetch even if the read has failed because this thread may not wait.
+        if parent.level == 1 && cold_reads() != cold_before {
             pager.prefetch_children(parent, ahead);
         }
         child
@@ -204,6 +216,7 @@ impl Cursor {
         let Some(depth) = self.path.iter().rposition(|(node, at)| at + 1 < node.body.len()) else {
             return Ok(false);
         };
+
         let at = self.path[depth].1 + 1;
         let child = self.sibling(depth, at, at + 1..at + 1 + READ_AHEAD_LEAVES)?;
         self.path.truncate(depth + 1);
@@ -217,6 +230,7 @@ impl Cursor {
         let Some(depth) = self.path.iter().rposition(|(_, at)| *at > 0) else {
             return Ok(false);
         };
+
         let at = self.path[depth].1 - 1;
         let child = self.sibling(depth, at, at.saturating_sub(READ_AHEAD_LEAVES)..at)?;
         self.path.truncate(depth + 1);
@@ -238,7 +252,10 @@ fn entry(
     buffer: &mut Option<Box<Finder>>,
 ) -> Result<(Bytes, Bytes, bool), StorageError> {
     let key = leaf.body.key_shared(i);
-    let buffered = buffer.as_mut().map_or(Ok(None), |buffer| buffer.get(&key))?;
+    let buffered = match buffer {
+        Some(buffer) => buffer.get(&key)?,
+        None => None,
+    };
     let value = buffered.map_or_else(|| leaf.body.value_shared(i), |item| item.value);
     Ok((key, value, leaf.body.is_live(i)))
 }

@@ -57,7 +57,9 @@ impl DamageList {
     /// their children is expensive, so it is repeated only then.
     pub fn note_inner_nodes(&self, nodes: Vec<PageRef>) -> bool {
         let mut known = self.inner_nodes.lock().expect("no holder panics");
-        std::mem::replace(&mut *known, nodes) != *known
+        let has_changed = *known != nodes;
+        *known = nodes;
+        has_changed
     }
 
     pub fn forget(&self, at: &PageRef) {

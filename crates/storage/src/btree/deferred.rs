@@ -60,10 +60,14 @@ impl Deferred {
                 released.append(&mut batch.extents);
                 continue;
             };
+
+            // Those views cannot reach what a checkpoint after `epoch + 1` wrote (see `epoch`). The
+            // batch needs another search only if that epoch has changed.
             if batch.kept_for.replace(epoch) != Some(epoch) {
                 released.extend(batch.extents.extract_if(.., |it| it.written_by > epoch + 1));
             }
         }
+
         self.batches.retain(|batch| !batch.extents.is_empty());
         released
     }

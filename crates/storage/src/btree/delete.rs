@@ -18,9 +18,12 @@ pub(super) fn remove(
     key: &[u8],
 ) -> Result<Option<Item>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
+
     // Look the key up first. Removal marks every node from the root to the leaf as dirty, which
     // would be wasted if the key is missing.
     let Some(old) = get(pager, &node, key, ValueMode::Copy)? else { return Ok(None) };
+
+    // Drop the `Arc` in `root`. Otherwise the node would look shared and be copied needlessly.
     root.child = None;
     let removed = remove_at(pager, &mut node, key, old.live, &mut root.pages);
     if let Err(error) = removed {
@@ -29,11 +32,13 @@ pub(super) fn remove(
     }
     root.entries -= 1;
     root.live -= u64::from(old.live);
+
     // Collapse inner roots that have only one child.
     while !node.is_leaf() && node.body.len() == 1 {
         root.pages -= i64::from(node.body.pages());
         node = pager.child(&node, 0)?;
     }
+
     root.level = node.level;
     if node.body.len() > 0 {
         root.child = Some(Child::Mem(node));
@@ -61,12 +66,14 @@ fn remove_at(
         *grown += i64::from(slot.body.pages()) - before;
         return Ok(());
     }
+
     let i = slot.body.child_for(key);
     let node = pager.parent_mut(slot, i)?;
     let child = node.children[i].as_mut().expect("the child is in memory");
     remove_at(pager, child, key, live, grown)?;
-    let (empty, used, level) = (child.body.len() == 0, child.body.used_bytes(), child.level);
-    if empty {
+
+    let is_sparse = child.body.used_bytes() < pager.shape.max_bytes(child.level) / 4;
+    if child.body.len() == 0 {
         *grown -= i64::from(child.body.pages());
         remove_child(node, i);
     } else {
@@ -74,10 +81,11 @@ fn remove_at(
         record.entries -= 1;
         record.live -= u64::from(live);
         node.body.set_record(i, &record);
-        if used < pager.shape.max_bytes(level) / 4 && node.body.len() > 1 {
+        if is_sparse && node.body.len() > 1 {
             merge(pager, node, i, grown)?;
         }
     }
+
     *grown += i64::from(node.body.pages()) - before;
     node.update_dirty_bytes();
     Ok(())
@@ -102,6 +110,7 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
     let right = left + 1;
     let level = node.level - 1;
     let max = pager.shape.max_bytes(level);
+
     let separator = node.body.key(right).to_vec();
     let (a, b) = (pager.child(node, left)?, pager.child(node, right)?);
     let joined = a.body.used_bytes() + b.body.used_bytes() - HEADER_BYTES
@@ -109,6 +118,7 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
     if joined > max - max / 4 {
         return Ok(());
     }
+
     let mut body = Slotted::with_capacity((joined + max / 8).min(max));
     for k in 0..a.body.len() {
         body.push(a.body.key(k), a.body.value(k), a.body.is_live(k));
@@ -119,15 +129,18 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
         let key = if level > 0 && k == 0 { &separator[..] } else { b.body.key(k) };
         body.push(key, b.body.value(k), b.body.is_live(k));
     }
+
     let mut children = Vec::new();
     if level > 0 {
         for from in [&a, &b] {
             children.extend((0..from.body.len()).map(|k| from.child_in_memory(k).cloned()));
         }
     }
+
     *grown += i64::from(body.pages()) - i64::from(a.body.pages()) - i64::from(b.body.pages());
     let joined = Arc::new(Node::dirty(level, body, children, &pager.counters));
     drop((a, b));
+
     let record: ChildRecord = joined.record();
     node.children[left] = Some(joined);
     node.body.set_record(left, &record);

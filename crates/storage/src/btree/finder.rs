@@ -46,8 +46,11 @@ impl Finder {
         if let Some(buffered) = self.view.buffered(key)? {
             return Ok(Some(buffered));
         }
+
         let (from, below) = &self.bounds;
-        if self.leaf.is_none() || key < from || below.as_ref().is_some_and(|below| key >= below) {
+        let is_in_leaf =
+            self.leaf.is_some() && key >= from && below.as_ref().is_none_or(|below| key < below);
+        if !is_in_leaf {
             self.descents += 1;
             let Some(mut node) = self.view.root_node()? else { return Ok(None) };
             let (mut from, mut below) = Default::default();
@@ -63,9 +66,11 @@ impl Finder {
                 }
                 node = self.view.pager().child_on_walk(&node, i, &mut self.bytes_left)?;
             }
+
             self.bounds = (from, below);
             self.leaf = Some(node);
         }
+
         let leaf = self.leaf.as_ref().expect("it was found a moment ago");
         Ok(leaf.body.search(key).ok().map(|i| item(leaf, i, ValueMode::Slice)))
     }

@@ -16,6 +16,7 @@ use crate::io::mem_disk::{CrashMode, CrashPlan};
 use crate::io::{Disk, File, MemDisk, OpenMode};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,13 +38,15 @@ pub fn fuzz_input(recompute_checksums: bool, file: &[u8]) -> Vec<u8> {
     for page in file.chunks(PAGE_BYTES).take(PAGES_MAX) {
         // Find the page's longest run of zeros. To keep the fuzz input small, only the bytes before
         // and after that run are encoded.
-        let (mut best, mut run) = (page.len()..page.len(), 0);
+        let mut best = page.len()..page.len();
+        let mut run = 0;
         for (i, byte) in page.iter().enumerate() {
             run = if *byte == 0 { run + 1 } else { 0 };
             if run > best.len() {
                 best = i + 1 - run..i + 1;
             }
         }
+
         let (head, tail) = (&page[..best.start], &page[best.end..]);
         out.extend((head.len() as u16).to_le_bytes());
         out.extend((tail.len() as u16).to_le_bytes());
@@ -63,6 +66,7 @@ fn unpack(data: &[u8]) -> Vec<u8> {
         let (head, bytes) = bytes.split_at(head);
         let tail = usize::from(u16::from_le_bytes([*t0, *t1]));
         let (tail, bytes) = bytes.split_at(tail.min(PAGE_BYTES - head.len()).min(bytes.len()));
+
         let mut page = vec![0; PAGE_BYTES];
         page[..head.len()].copy_from_slice(head);
         page[PAGE_BYTES - tail.len()..].copy_from_slice(tail);
@@ -87,6 +91,7 @@ fn recompute_checksums(file: &mut [u8]) {
         let Some(bytes) = file.get_mut(at..at + PAGE_BYTES) else { return };
         Meta::recompute_checksums(bytes);
         let Ok(mut meta) = Meta::decode(bytes, page as u64) else { continue };
+
         let target = Target::Node { level: meta.catalogue_level, catalogue: true };
         meta.catalogue =
             meta.catalogue.map(|at| recompute_checksums_at(file, at, target, &mut left));
@@ -110,10 +115,12 @@ fn recompute_checksums_at(
         return at;
     }
     *left -= 1;
+
     let range = at.page as usize * PAGE_BYTES..end as usize * PAGE_BYTES;
     let extent = &mut file[range.clone()];
     extent[8..16].copy_from_slice(&at.page.to_le_bytes());
     extent[16..24].copy_from_slice(&at.checkpoint.to_le_bytes());
+
     let mut references: Vec<(usize, PageRef, Target)> = Vec::new();
     match target {
         Target::Node { level, catalogue } => {
@@ -122,10 +129,11 @@ fn recompute_checksums_at(
                 for i in 0..body.len() {
                     let below = if level > 0 {
                         Some((body.record(i).page, Target::Node { level: level - 1, catalogue }))
-                    } else {
+                    } else if catalogue {
                         catalogue::reference(body.key(i), body.value(i))
-                            .filter(|_| catalogue)
                             .map(|(page, level)| (page, Target::Node { level, catalogue: false }))
+                    } else {
+                        None
                     };
                     let at = body.value_offset(i);
                     references.extend(below.map(|(page, target)| (at, page, target)));
@@ -141,6 +149,7 @@ fn recompute_checksums_at(
         }
         Target::Chunk => {}
     }
+
     for (offset, page, target) in references {
         let page = recompute_checksums_at(file, page, target, left);
         let slot = range.start + offset;
@@ -161,17 +170,20 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if data.first().is_some_and(|flags| flags & RECOMPUTE_CHECKSUMS != 0) {
         recompute_checksums(&mut bytes);
     }
+
     let path = Path::new("/db");
     let disk = MemDisk::new(1);
     let file: Arc<dyn File> = disk.open(path, OpenMode::CreateNew).expect("a new name");
     file.write_at(&[&bytes], 0).and_then(|()| file.sync_data()).expect("free space");
     disk.sync_dir(Path::new("/")).expect("a healthy disk");
     drop(file);
+
     let open = || Store::open(Arc::new(disk.clone()), path, OPTIONS);
     let store = match open() {
         Ok(store) => store,
         Err(error) => return damage(&error),
     };
+
     let report = store.verify().expect("a healthy disk");
     let mut trees: Vec<_> =
         store.trees().into_iter().map(|(group, kind)| store.tree(group, kind)).collect();
@@ -184,6 +196,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if !report.is_clean() {
         return false;
     }
+
     // Test the overwrite buffer too. The file does not say which trees are buffers, so treat each
     // pair of adjacent trees as a main tree and its buffer. Open the store a second time for this,
     // so that the changes are discarded.
@@ -193,6 +206,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         sweep(Buffered::new(tree, buffer));
     }
     drop(other);
+
     let metas = store.group_metas();
     for tree in &mut trees {
         let mut cursor = tree.view().cursor();
@@ -208,6 +222,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         }
         tree.put(b"a new key", Bytes::from(vec![5; 100]), true).expect("verified");
     }
+
     for _ in 0..3 {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         match store.begin_checkpoint(views, metas.clone()).run() {
@@ -219,6 +234,7 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         let report = store.verify().expect("a healthy disk");
         assert!(report.is_clean(), "a checkpoint has damaged a clean store: {report:?}");
     }
+
     let lens: Vec<u64> = trees.iter().map(|tree| tree.len()).collect();
     drop((trees, store));
     disk.crash_with(CrashPlan { mode: CrashMode::None, torn: false });
@@ -234,7 +250,9 @@ pub fn fuzz_open(data: &[u8]) -> bool {
 fn sweep(mut both: Buffered) {
     both.buffer_bytes = 0;
     walk(&both.view()).expect("verified");
-    let (is_sound, mut cursor) = (both.verify().is_ok(), both.view().cursor());
+
+    let is_sound = both.verify().is_ok();
+    let mut cursor = both.view().cursor();
     cursor.seek_first().expect("verified");
     for _ in 0..40 {
         let Some((key, _, live)) = cursor.next().expect("verified") else { break };
@@ -267,15 +285,16 @@ fn walk(view: &View) -> Result<(), StorageError> {
             middle = key;
         }
     }
+
     cursor.seek_last()?;
     for _ in 0..WALK_MAX {
         if cursor.prev()?.is_none() {
             break;
         }
     }
+
     cursor.seek(&middle)?;
     cursor.next()?;
-    use std::ops::Bound;
     view.count_live(Bound::Excluded(&middle), Bound::Unbounded)?;
     view.count_live(Bound::Unbounded, Bound::Included(&middle))?;
     Ok(())
@@ -289,8 +308,9 @@ impl Store {
     /// checkpoint, so that a test can damage them.
     pub fn path_to(&self, group: GroupId, kind: TreeKind, key: &[u8]) -> Vec<u64> {
         let root = self.0.state().catalogue.trees.get(&(group, kind)).cloned().unwrap_or_default();
-        let path = std::iter::successors(root.page().zip(Some(root.level)), |&(at, level)| {
-            let (below, node) = (level.checked_sub(1)?, self.pager().load_once(&at, level).ok()?);
+        let path = std::iter::successors(root.page_and_level(), |&(at, level)| {
+            let below = level.checked_sub(1)?;
+            let node = self.pager().load_once(&at, level).ok()?;
             Some((node.body.record(node.body.child_for(key)).page, below))
         });
         path.map(|(at, _)| at.offset()).collect()

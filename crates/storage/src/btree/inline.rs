@@ -28,6 +28,7 @@ pub(super) fn entries_of(group: GroupId, root: &Root, format: u32) -> Option<Arc
     if format < FORMAT || group == GroupId::ROOT || body.used_bytes() > HEADER_BYTES + BYTES_MAX {
         return None;
     }
+
     let mut out = Vec::with_capacity(BYTES_MAX);
     for i in 0..body.len() {
         let (key, value) = (body.key(i), body.value(i));
@@ -44,6 +45,7 @@ fn decode(mut entries: &[u8]) -> Option<Slotted> {
     while let [live @ (0 | 1), key, value, rest @ ..] = entries {
         let (key, rest) = rest.split_at_checked(usize::from(*key))?;
         let (value, rest) = rest.split_at_checked(usize::from(*value))?;
+        // Each key must be greater than all earlier ones.
         if body.search(key) != Err(body.len()) {
             return None;
         }
@@ -55,7 +57,11 @@ fn decode(mut entries: &[u8]) -> Option<Slotted> {
 
 /// Validates the entries from a catalogue. The tree still counts as one page, as it does in memory.
 pub(super) fn root(entries: &[u8]) -> Option<Root> {
-    let body = decode(Some(entries).filter(|entries| entries.len() <= BYTES_MAX)?)?;
+    if entries.len() > BYTES_MAX {
+        return None;
+    }
+
+    let body = decode(entries)?;
     let child = Some(Child::Inline(entries.into()));
     Some(Root { child, level: 0, entries: body.len() as u64, live: body.live() as u64, pages: 1 })
 }

@@ -59,6 +59,7 @@ pub(super) fn put(
         *root = Root { child: Some(child), level: 0, entries: 1, live: u64::from(live), pages };
         return Ok(None);
     };
+
     // Drop the `Arc` in `root`. Otherwise the node would look shared and be copied needlessly.
     root.child = None;
     let siblings = match op.put_at(&mut node, true) {
@@ -70,6 +71,7 @@ pub(super) fn put(
             return Err(error);
         }
     };
+
     if siblings.is_empty() {
         root.child = Some(Child::Mem(node));
     } else {
@@ -78,6 +80,7 @@ pub(super) fn put(
         root.level = parent.level;
         root.child = Some(Child::Mem(parent));
     }
+
     root.pages += op.grown;
     let (entries, live) = op.deltas();
     root.entries = root.entries.wrapping_add_signed(entries);
@@ -107,6 +110,9 @@ impl Put<'_> {
         let body = &slot.body;
         let found = self.trail.follow(body, 0, self.key);
         let cost = Slotted::cost_of(self.key.len(), self.value.len());
+
+        // An append leaves a full leaf untouched and starts a new one, unless more entries would
+        // fill the leaf's pages better.
         let is_append = edge && found == Err(body.len());
         if is_append && body.used_bytes() + cost > max && wastes_space(body) {
             max = self.pager.shape.appended_leaf_bytes;
@@ -120,6 +126,7 @@ impl Put<'_> {
             let node = Arc::new(Node::dirty(0, body, Vec::new(), &self.pager.counters));
             return vec![Sibling { separator, node }];
         }
+
         let node = make_mut(slot);
         let before = node.body.pages();
         let fits = match found {
@@ -130,6 +137,7 @@ impl Put<'_> {
             Err(i) => node.body.try_insert(i, self.key, self.value, self.live, max),
         };
         let siblings = if fits { Vec::new() } else { self.split_leaf(node, found, max) };
+
         self.grown += grown(before, node, &siblings);
         node.update_dirty_bytes();
         siblings
@@ -144,11 +152,13 @@ impl Put<'_> {
             Ok(i) => entries[i] = new,
             Err(i) => entries.insert(i, new),
         }
+
         let costs: Vec<usize> = entries
             .iter()
             .map(|(key, value, _)| Slotted::cost_of(key.len(), value.len()))
             .collect();
         let cuts = leaf_cuts(&costs, max - HEADER_BYTES);
+
         let part = |from: usize, to: usize| {
             let bytes = HEADER_BYTES + costs[from..to].iter().sum::<usize>();
             // Give the new leaf some spare capacity for later inserts, within the node size limit.
@@ -158,6 +168,8 @@ impl Put<'_> {
             }
             part
         };
+
+        // The first part stays in `node`, and each later part becomes a sibling.
         let mut siblings = Vec::with_capacity(cuts.len());
         let ends = cuts.iter().skip(1).copied().chain([entries.len()]);
         for (&from, to) in cuts.iter().zip(ends) {
@@ -179,6 +191,7 @@ impl Put<'_> {
         let node = self.pager.parent_mut(slot, i)?;
         let child = node.children[i].as_mut().expect("the child is in memory");
         let siblings = self.put_at(child, edge)?;
+
         if siblings.is_empty() {
             let (entries, live) = self.deltas();
             if (entries, live) != (0, 0) {
@@ -189,6 +202,8 @@ impl Put<'_> {
             }
             return Ok(Vec::new());
         }
+
+        // The child was split, so its totals must be counted again.
         let record = child.record();
         let before = node.body.pages();
         node.body.set_record(i, &record);
@@ -214,11 +229,14 @@ impl Put<'_> {
         let total = node.body.len() + siblings.len();
         let within = node.body.used_bytes() + cost <= max;
         let fits = within || total < 2 * CHILDREN_MIN;
+
+        // At the right edge, leave the full node as it is and give the siblings a new parent.
         if !fits && edge {
             let mut siblings = siblings.into_iter();
             let Sibling { separator, node } = siblings.next().expect("a split has a sibling");
             return vec![Sibling { separator, node: parent_of(self.pager, node, siblings) }];
         }
+
         for (at, sibling) in (i + 1..).zip(siblings) {
             let record = sibling.node.record().encode();
             let limit = if within { max } else { usize::MAX };
@@ -239,6 +257,7 @@ fn parent_of(
     let level = first.level + 1;
     let mut body = Slotted::with_capacity(256);
     let mut children = Vec::with_capacity(siblings.len() + 1);
+
     body.push(b"", &first.record().encode(), false);
     children.push(Some(first));
     for sibling in siblings {
@@ -273,6 +292,7 @@ fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
         left += costs[cut];
         cut += 1;
     }
+
     let separator = node.body.key(cut).to_vec();
     let slack = pager.shape.inner_bytes / 4;
     let mut body = Slotted::with_capacity(HEADER_BYTES + (total - left) + slack);
@@ -280,6 +300,7 @@ fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
         let key = if i == cut { b"" } else { node.body.key(i) };
         body.push(key, node.body.value(i), false);
     }
+
     let children = node.children.split_off(cut);
     node.body = node.body.extract(0, cut, slack);
     node.children.shrink_to(cut + cut / 2);
@@ -292,12 +313,17 @@ fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
 /// larger than the budget gets its own part.
 fn leaf_cuts(costs: &[usize], budget: usize) -> Vec<usize> {
     let total: usize = costs.iter().sum();
-    let (mut left, mut best) = (0, None);
+    let mut left = 0;
+    let mut best = None;
     for (cut, cost) in costs.iter().enumerate() {
         let right = total - left;
-        let ok =
-            cut > 0 && (left <= budget || cut == 1) && (right <= budget || cut + 1 == costs.len());
-        if ok && best.is_none_or(|(_, skew)| left.abs_diff(right) < skew) {
+        let left_fits = left <= budget || cut == 1;
+        let right_fits = right <= budget || cut + 1 == costs.len();
+        if cut > 0
+            && left_fits
+            && right_fits
+            && best.is_none_or(|(_, skew)| left.abs_diff(right) < skew)
+        {
             best = Some((cut, left.abs_diff(right)));
         }
         left += cost;
@@ -305,7 +331,9 @@ fn leaf_cuts(costs: &[usize], budget: usize) -> Vec<usize> {
     if let Some((cut, _)) = best {
         return vec![cut];
     }
-    let (mut cuts, mut part) = (Vec::new(), 0);
+
+    let mut cuts = Vec::new();
+    let mut part = 0;
     for (i, cost) in costs.iter().enumerate() {
         if i > 0 && part + cost > budget {
             cuts.push(i);

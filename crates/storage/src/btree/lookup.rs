@@ -85,11 +85,13 @@ pub(super) fn live_below(
         };
         return Ok(node.body.live_before(end) as u64);
     }
+
     let i = node.body.child_for(key);
     let mut below = 0u64;
     for left in 0..i {
         below = below.saturating_add(node.body.record(left).live);
     }
+
     let child = pager.child(node, i)?;
     Ok(below.saturating_add(live_below(pager, &child, key, or_equal)?))
 }

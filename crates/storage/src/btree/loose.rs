@@ -58,6 +58,7 @@ impl LoosePages {
 pub(super) fn keep_children(loose: &[Arc<LoosePages>], root: u64, kept: &mut Set<u64>) {
     let nodes = loose.iter().filter_map(|pages| pages.inner_nodes.get()).flatten();
     let children: Map<u64, &[u64]> = nodes.map(|(page, children)| (*page, &children[..])).collect();
+
     let mut stack: Vec<u64> =
         children.keys().copied().filter(|page| *page == root || kept.contains(page)).collect();
     while let Some(page) = stack.pop() {
@@ -68,7 +69,11 @@ pub(super) fn keep_children(loose: &[Arc<LoosePages>], root: u64, kept: &mut Set
 
 impl Drop for LoosePages {
     fn drop(&mut self) {
-        let Some(store) = self.store.upgrade().filter(|_| !self.is_owned()) else { return };
+        if self.is_owned() {
+            return;
+        }
+        let Some(store) = self.store.upgrade() else { return };
+
         let mut space = store.space.lock().expect("no holder panics");
         for (page, pages) in self.extents.get_mut().expect("no holder panics").drain(..) {
             space.discard(page, pages);

@@ -92,6 +92,7 @@ impl Meta {
         out[0..8].copy_from_slice(MAGIC);
         out[8..12].copy_from_slice(&self.format.to_le_bytes());
         out[12..16].copy_from_slice(&(PAGE_BYTES as u32).to_le_bytes());
+
         let words = [
             self.checkpoint,
             self.identity.cluster.0,
@@ -106,12 +107,14 @@ impl Meta {
         for (i, word) in words.iter().enumerate() {
             out[16 + 8 * i..24 + 8 * i].copy_from_slice(&word.to_le_bytes());
         }
+
         if let Some(page) = self.catalogue {
             page.encode(&mut out[96..120]);
         }
         if let Some(page) = self.space {
             page.encode(&mut out[120..144]);
         }
+
         Meta::recompute_checksums(&mut out);
         out
     }
@@ -134,6 +137,7 @@ impl Meta {
                 u32_at(bytes, CRC_AT)
             ));
         }
+
         let (format, page_bytes) = (u32_at(bytes, 8), u32_at(bytes, 12));
         if !(1..=FORMAT).contains(&format) || page_bytes as usize != PAGE_BYTES {
             return Err(format!(
@@ -141,6 +145,7 @@ impl Meta {
                  {page_bytes} bytes"
             ));
         }
+
         let word = |i: usize| u64_at(bytes, 16 + 8 * i);
         let reference = |at: usize| Some(PageRef::decode(&bytes[at..])).filter(|r| r.page != 0);
         let meta = Meta {
@@ -159,6 +164,7 @@ impl Meta {
             catalogue: reference(96),
             space: reference(120),
         };
+
         if meta.checkpoint > CHECKPOINT_MAX {
             return Err(format!("out-of-range checkpoint number {}", meta.checkpoint));
         }

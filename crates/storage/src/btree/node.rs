@@ -92,8 +92,14 @@ impl Node {
 
     /// Returns a leaf that is stored, but has no page. It counts as dirty only once it changes.
     pub fn inline(body: Slotted, counters: &Arc<Counters>) -> Node {
-        let (written, counters) = (OnceLock::new(), Arc::clone(counters));
-        Node { level: 0, body, children: Vec::new(), written, charged: 0, counters }
+        Node {
+            level: 0,
+            body,
+            children: Vec::new(),
+            written: OnceLock::new(),
+            charged: 0,
+            counters: Arc::clone(counters),
+        }
     }
 
     /// Returns a modifiable copy of this node, marked as not yet written. The children are not
@@ -145,6 +151,7 @@ impl Node {
         if bytes == self.charged {
             return;
         }
+
         if bytes > self.charged {
             self.counters.dirty_bytes.fetch_add(bytes - self.charged, Ordering::Relaxed);
         } else {
@@ -213,6 +220,11 @@ impl Root {
             Some(Child::Page(page)) => Some(*page),
             Some(Child::Inline(_)) | None => None,
         }
+    }
+
+    /// Like `page`, and adds the root's level, which is needed to read it.
+    pub fn page_and_level(&self) -> Option<(PageRef, u8)> {
+        Some((self.page()?, self.level))
     }
 
     pub fn inline(&self) -> Option<&Arc<[u8]>> {

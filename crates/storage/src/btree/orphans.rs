@@ -43,16 +43,21 @@ pub(super) struct Orphans(Vec<Orphan>);
 
 impl Orphans {
     pub fn find(store: &Store) -> Result<Orphans, StorageError> {
-        let (pager, meta) = (store.pager(), store.0.state().meta.clone());
+        let pager = store.pager();
+        let meta = store.0.state().meta.clone();
         let Some(map) = unless_damaged(StoredMap::read(pager, &meta))? else {
             probe("repair/orphans-need-free-space-map");
             return Ok(Orphans(Vec::new()));
         };
+
         let mut unclaimed = map.used;
         let trees = store.0.state().catalogue.trees.clone();
         for root in trees.into_values().chain([catalogue::root_of(&meta)]) {
-            root.page().map_or(Ok(()), |at| claim(pager, at, root.level, &mut unclaimed))?;
+            if let Some(at) = root.page() {
+                claim(pager, at, root.level, &mut unclaimed)?;
+            }
         }
+
         // A parent usually lies after its children, so a backward search skips most of the leaves.
         let mut found = Vec::new();
         for page in (META_PAGES..unclaimed.top()).rev() {
@@ -65,6 +70,7 @@ impl Orphans {
                 found.push((at, level));
             }
         }
+
         let mut orphans = Vec::new();
         for (at, level) in found.into_iter().filter(|(at, _)| unclaimed.get(at.page)) {
             orphans.extend(unless_corrupt(Orphan::read(pager, at, level))?);
@@ -80,9 +86,11 @@ impl Orphans {
         let candidates: Vec<&Orphan> = self.0.iter().filter(may_be_child).collect();
         let bytes = lost.at.pages as usize * PAGE_BYTES;
         let remains = read_unchecked(pager, lost.at.page, bytes)?;
+
         // Other damaged nodes have orphans too. Try each sequence with the right number of entries.
         Ok((0..candidates.len()).find_map(|start| {
-            let (rest, mut entries) = (&candidates[start..], 0_u64);
+            let rest = &candidates[start..];
+            let mut entries = 0_u64;
             let last = rest.iter().take(bytes / ChildRecord::BYTES).position(|child| {
                 entries = entries.saturating_add(child.record.entries);
                 entries == lost.entries
@@ -103,6 +111,7 @@ impl Orphan {
             }
             Ok::<_, StorageError>(node.body.key(position(&node.body)).to_vec())
         };
+
         let (first, last) = (edge(|_| 0)?, edge(|body| body.len() - 1)?);
         Ok(Orphan { record: top.record(), level, first, last })
     }
@@ -113,6 +122,7 @@ fn parent_of(children: &[&Orphan], lost: &Subtree, remains: &[u8]) -> Option<Vec
     if children.windows(2).any(|pair| pair[0].last >= pair[1].first) {
         return None;
     }
+
     let encode = |trusts_remains: &dyn Fn(usize) -> bool| {
         let mut body = Slotted::with_capacity(remains.len());
         body.push(b"", &children[0].record.encode(), false);
@@ -123,10 +133,12 @@ fn parent_of(children: &[&Orphan], lost: &Subtree, remains: &[u8]) -> Option<Vec
                 .map_or_else(|| separator(left, right), <[u8]>::to_vec);
             body.push(&key, &pair[1].record.encode(), false);
         }
+
         let mut image = Vec::new();
         body.encode(lost.level, lost.at.page, lost.at.checkpoint, &mut image, |_| None);
         (crc32fast::hash(&image) == lost.at.crc).then_some(image)
     };
+
     // A damaged separator may still lie between its children, so distrust each one in turn.
     encode(&|_| false).or_else(|| (0..children.len()).find_map(|bad| encode(&|i| i != bad)))
 }
@@ -135,8 +147,15 @@ fn parent_of(children: &[&Orphan], lost: &Subtree, remains: &[u8]) -> Option<Vec
 fn claim(pager: &Pager, at: PageRef, level: u8, unclaimed: &mut Bits) -> Result<(), StorageError> {
     let mut stack = vec![(at, level)];
     while let Some((at, level)) = stack.pop() {
-        let pages = (at.page..=u64::MAX).take(at.pages as usize);
-        if pages.take_while(|page| unclaimed.set(*page, false)).count() > 0
+        let mut was_unclaimed = false;
+        for page in (at.page..=u64::MAX).take(at.pages as usize) {
+            if !unclaimed.set(page, false) {
+                break;
+            }
+            was_unclaimed = true;
+        }
+
+        if was_unclaimed
             && level > 0
             && let Some(node) = unless_corrupt(pager.load_once(&at, level))?
         {
@@ -157,6 +176,7 @@ fn node_at(
         at.page == page && (page..page + u64::from(at.pages)).all(|covered| unclaimed.get(covered))
     };
     let Some((at, level)) = header.filter(fits) else { return Ok(None) };
+
     let crc = crc32fast::hash(&read_unchecked(pager, page, at.pages as usize * PAGE_BYTES)?);
     Ok(Some((PageRef { crc, ..at }, level)))
 }

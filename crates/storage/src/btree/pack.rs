@@ -25,6 +25,7 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
     if slot.is_leaf() || slot.written().is_some() {
         return;
     }
+
     let range = slot.body.child_for(from)..slot.body.child_for(to) + 1;
     let is_dirty = |child: Option<&Arc<Node>>| child.is_some_and(|child| child.written().is_none());
     if slot.level > 1 {
@@ -34,6 +35,7 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
         }
         return;
     }
+
     // Merge each group of adjacent dirty leaves. Go from right to left, because merging removes
     // children and so changes the positions of the children to their right.
     let mut end = range.end;
@@ -56,12 +58,15 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
     if held > (leaves.len() - 1) * (max - HEADER_BYTES) {
         return;
     }
+
     let packed = filled(&leaves, max, &pager.counters);
+
     let old = &slot.body;
     let mut body = Slotted::with_capacity(old.used_bytes());
     let keep = |body: &mut Slotted, range: Range<usize>| {
         range.for_each(|i| body.push(old.key(i), old.value(i), false));
     };
+    // The first packed leaf keeps the key of the run's first leaf. Its record is set below.
     keep(&mut body, 0..run.start + 1);
     for pair in packed.windows(2) {
         let (left, right) = (&pair[0].body, &pair[1].body);
@@ -69,6 +74,7 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
         body.push(&key, &pair[1].record().encode(), false);
     }
     keep(&mut body, run.end..old.len());
+
     // Give up if the new separator keys do not fit in the parent, or if the number of leaves would
     // not drop. Also give up if the parent would be left with a single child, because it may be the
     // root, which must have at least two.
@@ -76,11 +82,13 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
     if !fits || packed.len() == leaves.len() || body.len() < 2 {
         return;
     }
+
     body.set_record(run.start, &packed[0].record());
     let pages = |leaves: &[Arc<Node>]| -> i64 {
         leaves.iter().map(|leaf| i64::from(leaf.body.pages())).sum()
     };
     *grown += pages(&packed) - pages(&leaves) + i64::from(body.pages()) - i64::from(old.pages());
+
     let node = make_mut(slot);
     node.body = body;
     node.children.splice(run, packed.into_iter().map(Some));
@@ -97,6 +105,7 @@ fn filled(leaves: &[Arc<Node>], max: usize, counters: &Arc<Counters>) -> Vec<Arc
         part.drain(..).for_each(|(from, i)| body.push(from.key(i), from.value(i), from.is_live(i)));
         packed.push(Arc::new(Node::dirty(0, body, Vec::new(), counters)));
     };
+
     for body in leaves.iter().map(|leaf| &leaf.body) {
         for i in 0..body.len() {
             let cost = body.entry_cost(i);

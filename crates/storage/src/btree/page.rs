@@ -111,8 +111,7 @@ fn len_bytes(len: usize) -> usize {
     }
 }
 
-fn put_len(out: &mut [u8], at: usize, mut len: usize) -> usize {
-    let mut at = at;
+fn put_len(out: &mut [u8], mut at: usize, mut len: usize) -> usize {
     while len >= 0x80 {
         out[at] = (len as u8) | 0x80;
         len >>= 7;
@@ -130,7 +129,10 @@ fn get_len(bytes: &[u8], at: usize) -> (usize, usize) {
     if first < 0x80 {
         return (first as usize, at + 1);
     }
-    let (mut len, mut shift, mut at) = ((first & 0x7f) as usize, 7, at + 1);
+
+    let mut len = (first & 0x7f) as usize;
+    let mut shift = 7;
+    let mut at = at + 1;
     loop {
         let byte = bytes[at];
         at += 1;
@@ -143,8 +145,8 @@ fn get_len(bytes: &[u8], at: usize) -> (usize, usize) {
 }
 
 /// Like `get_len`, but for unvalidated bytes. Returns `None` if the prefix is malformed.
-fn check_len(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
-    let (mut len, mut at) = (0u64, at);
+fn check_len(bytes: &[u8], mut at: usize) -> Option<(usize, usize)> {
+    let mut len = 0u64;
     for shift in 0..5 {
         let byte = *bytes.get(at)?;
         at += 1;
@@ -290,6 +292,7 @@ impl Slotted {
             let (len, at) = get_len(buf, buf.len() - (slot & !LIVE) as usize);
             &buf[at..at + len]
         }
+
         let buf = &self.buf[..];
         let (mut low, mut high) = (0, self.count);
         // Most writes append a key greater than all others, so check the last key first.
@@ -300,6 +303,7 @@ impl Slotted {
                 Ordering::Less => high -= 1,
             }
         }
+
         while low < high {
             let middle = low + (high - low) / 2;
             match key.cmp(key_at(buf, middle)) {
@@ -348,10 +352,12 @@ impl Slotted {
         if fixed + self.heap + need <= self.buf.len() {
             return true;
         }
+
         let packed = fixed + self.heap - self.dead + need;
         if packed > max && self.count + slots > 1 {
             return false;
         }
+
         // Keep the buffer's size if compacting leaves at least an eighth of it free. Otherwise grow
         // the buffer, up to `max`.
         if packed + self.buf.len() / 8 <= self.buf.len() {
@@ -374,6 +380,7 @@ impl Slotted {
         } else {
             self.heap = self.pack_into(&mut fresh);
         }
+
         // The vector's length equals its capacity. Only then can a later edit turn the `Bytes` back
         // into a mutable buffer without allocating.
         self.buf = Bytes::from(fresh);
@@ -383,7 +390,8 @@ impl Slotted {
     /// Copies the slots and entries into `out`, with no gaps between the entries. Returns the bytes
     /// that the entries take.
     fn pack_into(&self, out: &mut [u8]) -> usize {
-        let (end, mut heap) = (out.len(), 0);
+        let end = out.len();
+        let mut heap = 0;
         for i in 0..self.count {
             let start = self.start(i);
             let size = self.entry_cost(i) - SLOT_BYTES;
@@ -409,6 +417,7 @@ impl Slotted {
         if !self.ensure_capacity(size, 1, max) {
             return false;
         }
+
         let (count, heap) = (self.count, self.heap + size);
         self.edit(|buf| {
             write_entry(buf, heap, key, value);
@@ -416,6 +425,7 @@ impl Slotted {
             buf.copy_within(at..HEADER_BYTES + SLOT_BYTES * count, at + SLOT_BYTES);
             set_slot(buf, i, heap as u32 | if live { LIVE } else { 0 });
         });
+
         self.heap = heap;
         self.count += 1;
         self.live += usize::from(live);
@@ -493,6 +503,7 @@ impl Slotted {
         if (slot & LIVE != 0) == live {
             return;
         }
+
         self.edit(|buf| set_slot(buf, i, slot ^ LIVE));
         if live {
             self.live += 1;
@@ -514,6 +525,7 @@ impl Slotted {
             let at = HEADER_BYTES + SLOT_BYTES * i;
             buf.copy_within(at + SLOT_BYTES..HEADER_BYTES + SLOT_BYTES * count, at);
         });
+
         self.count -= 1;
         self.live -= usize::from(live);
         self.dead += size;
@@ -561,6 +573,7 @@ impl Slotted {
         let bytes = self.pages() as usize * PAGE_BYTES;
         out.resize(from + bytes, 0);
         let image = &mut out[from..];
+
         // Always store the entries in key order, so that equal entries give equal bytes whatever
         // the node's history. Repair depends on that.
         let heap = self.pack_into(image);
@@ -574,6 +587,7 @@ impl Slotted {
                 }
             }
         }
+
         image[0] = NODE_MAGIC;
         image[1] = level;
         image[4..8].copy_from_slice(&(self.count as u32).to_le_bytes());
@@ -595,6 +609,7 @@ impl Slotted {
         let wrong = |what: &str, expected: u64, found: u64| {
             Err((format!("{what} {expected}"), format!("{what} {found}")))
         };
+
         if buf.len() < HEADER_BYTES || buf[0] != NODE_MAGIC {
             return Err(("a B-tree node".into(), "invalid data".into()));
         }
@@ -607,6 +622,7 @@ impl Slotted {
         if u64_at(&buf, 16) != checkpoint {
             return wrong("checkpoint", checkpoint, u64_at(&buf, 16));
         }
+
         let (count, heap) = (u32_at(&buf, 4) as usize, u32_at(&buf, 24) as usize);
         let capacity = buf.len() - HEADER_BYTES;
         if count == 0 || count > capacity / SLOT_BYTES || heap > capacity - SLOT_BYTES * count {
@@ -616,11 +632,13 @@ impl Slotted {
                 format!("a node with {count} entries and {bytes} bytes"),
             ));
         }
+
         let (mut live, mut bytes) = (0, 0);
         for i in 0..count {
             let slot = u32_at(&buf, HEADER_BYTES + SLOT_BYTES * i);
             let distance = (slot & !LIVE) as usize;
             live += usize::from(slot & LIVE != 0);
+
             let ends_inside = || {
                 let start = buf.len().checked_sub(distance)?;
                 let (key, at) = check_len(&buf, start)?;
@@ -636,6 +654,7 @@ impl Slotted {
                 }
             }
         }
+
         if bytes != heap {
             return wrong("entry byte count", heap as u64, bytes as u64);
         }
@@ -663,8 +682,9 @@ pub(super) fn unchecked_header(header: &[u8]) -> Option<(PageRef, u8)> {
 
 /// Returns what appears to be key `i` in the unvalidated pages of a node.
 pub(super) fn unchecked_key(image: &[u8], i: usize) -> Option<&[u8]> {
-    let slot = u32_at(image.get(HEADER_BYTES + SLOT_BYTES * i..)?.get(..SLOT_BYTES)?, 0);
-    let (len, at) = check_len(image, image.len().checked_sub((slot & !LIVE) as usize)?)?;
+    let slot = image.get(HEADER_BYTES + SLOT_BYTES * i..)?.get(..SLOT_BYTES)?;
+    let distance = (u32_at(slot, 0) & !LIVE) as usize;
+    let (len, at) = check_len(image, image.len().checked_sub(distance)?)?;
     image[at..].get(..len)
 }
 

@@ -70,6 +70,7 @@ impl Pager {
         {
             return Ok(node);
         }
+
         let node = Arc::new(self.read(at, level)?);
         self.cache_node(*at, Arc::clone(&node));
         Ok(node)
@@ -93,6 +94,7 @@ impl Pager {
             let found = format!("level {level}");
             return Err(self.corrupt(at.offset(), format!("at most {LEVEL_MAX}"), found));
         }
+
         let buf = self.read_extent_from(source, at)?;
         let body = Slotted::from_page(buf, level, at.page, at.checkpoint)
             .map_err(|(expected, found)| self.corrupt(at.offset(), expected, found))?;
@@ -116,22 +118,24 @@ impl Pager {
             let found = format!("a reference to {} pages starting at page {}", at.pages, at.page);
             return Err(self.corrupt(at.offset(), format!("an extent below page {pages}"), found));
         }
+
         let mut buf = vec![0; at.pages as usize * PAGE_BYTES];
-        let read = match source == Source::Cache
-            && cold::read_cached(&*self.file, &mut buf, at.offset())?
-        {
-            true => Ok(()),
-            false => {
-                let _operation = self.operations.begin();
-                source.read_twice(&*self.file, &mut buf, at.offset())
-            }
+        let is_cached =
+            source == Source::Cache && cold::read_cached(&*self.file, &mut buf, at.offset())?;
+        let read = if is_cached {
+            Ok(())
+        } else {
+            let _operation = self.operations.begin();
+            source.read_twice(&*self.file, &mut buf, at.offset())
         };
+
         let found = match read.map(|()| crc32fast::hash(&buf)) {
             Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),
             Ok(crc) => format!("checksum {crc:08x}"),
             Err(error) if is_medium_error(&error) => "an unreadable sector".to_owned(),
             Err(error) => return Err(error),
         };
+
         let fallback = self.fallback.lock().expect("no holder panics");
         if let Some((_, image)) = fallback.as_ref().and_then(|copies| copies.find(at)) {
             return Ok(image);
@@ -190,10 +194,12 @@ impl Pager {
         if node.level != 1 || node.child_in_memory(i).is_some() {
             return self.child(node, i);
         }
+
         let at = node.body.record(i).page;
         if let Some(leaf) = self.cache.get(&at).filter(|leaf| leaf.is_leaf()) {
             return Ok(leaf);
         }
+
         let leaf = Arc::new(self.read(&at, 0)?);
         if *bytes_left > 0 {
             *bytes_left = bytes_left.saturating_sub(leaf.bytes());
@@ -217,9 +223,7 @@ impl Pager {
         }
         Ok(node)
     }
-}
 
-impl Pager {
     /// Prefetches those `children` of an inner node that are not in memory, with one hint for each
     /// run of adjacent pages.
     pub(super) fn prefetch_children(&self, node: &Node, children: Range<usize>) {
@@ -229,6 +233,7 @@ impl Pager {
                 self.file.prefetch(bytes(pages.start), bytes(pages.end - pages.start));
             }
         };
+
         let mut run = 0..0;
         for i in children.start..children.end.min(node.body.len()) {
             let at = node.body.record(i).page;

@@ -20,10 +20,9 @@ pub(super) fn referenced<'a>(
     roots: impl Iterator<Item = &'a Root>,
 ) -> Result<Option<Bits>, StorageError> {
     let mut pages = Bits::default();
-    let mut stack: Vec<(PageRef, u8)> =
-        roots.filter_map(|root| Some((root.page()?, root.level))).collect();
+    let mut stack: Vec<(PageRef, u8)> = roots.filter_map(Root::page_and_level).collect();
     while let Some((at, level)) = stack.pop() {
-        (at.page..at.page + u64::from(at.pages)).for_each(|page| _ = pages.set(page, true));
+        pages.insert_range(at.page..at.page + u64::from(at.pages));
         if level > 0 {
             let Some(node) = unless_damaged(pager.load_once(&at, level))? else { return Ok(None) };
             stack.extend((0..node.body.len()).map(|i| (node.body.record(i).page, level - 1)));
@@ -44,6 +43,7 @@ impl Store {
     ) -> Result<bool, StorageError> {
         let trees: Vec<Root> = self.0.state().catalogue.trees.values().cloned().collect();
         let in_trees = meta.used.saturating_sub(META_PAGES + map_pages + catalogue_pages);
+
         // No page has leaked if the page counts that the trees record add up to `in_trees`. A
         // mismatch does not prove a leak, because old releases did not store those counts. In that
         // case, walk the trees to count their pages.
@@ -52,6 +52,7 @@ impl Store {
         {
             return Ok(false);
         }
+
         let referenced = referenced(self.pager(), trees.iter())?;
         let has_leaks = referenced.is_some_and(|pages| pages.count() < in_trees);
         self.0.space().has_leaks |= has_leaks;

@@ -37,6 +37,7 @@ pub(super) fn relocate(
     budget: usize,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
+
     // Each call rewrites a path from the root to a leaf, and should get further than that.
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
@@ -44,6 +45,7 @@ pub(super) fn relocate(
         search.victims.push(NodeToMove { level: node.level, key: from.to_vec() });
     }
     let next = search.collect_victims(&node, b"")?;
+
     if !search.victims.is_empty() {
         // Drop the `Arc` in `root`. Otherwise the node would look shared and be copied needlessly.
         root.child = None;
@@ -70,6 +72,7 @@ impl Search<'_> {
         if node.is_leaf() {
             return Ok(None);
         }
+
         let first = if self.from > lower { node.body.child_for(self.from) } else { 0 };
         for i in first..node.body.len() {
             let lower = if i == 0 { lower } else { node.body.key(i) };
@@ -77,13 +80,17 @@ impl Search<'_> {
             if self.budget == 0 && lower > self.from {
                 return Ok(Some(lower.to_vec()));
             }
+
             let child = node.child_in_memory(i);
             let at = child.map_or_else(|| Some(node.body.record(i).page), |child| child.written());
-            if at.is_some_and(|at| self.is_beyond(&at)) {
+            if let Some(at) = at
+                && self.is_beyond(&at)
+            {
                 let key = if self.from > lower { self.from } else { lower };
                 self.victims.push(NodeToMove { level: node.level - 1, key: key.to_vec() });
-                self.budget = self.budget.saturating_sub(at.map_or(1, |at| at.pages as usize));
+                self.budget = self.budget.saturating_sub(at.pages as usize);
             }
+
             if node.level > 1 {
                 self.budget = self.budget.saturating_sub(1);
                 let next = match (child, at) {
@@ -109,6 +116,7 @@ fn touch(pager: &Pager, slot: &mut Arc<Node>, victim: &NodeToMove) -> Result<(),
         make_mut(slot);
         return Ok(());
     }
+
     let i = slot.body.child_for(&victim.key);
     let node = pager.parent_mut(slot, i)?;
     touch(pager, node.children[i].as_mut().expect("the child is in memory"), victim)

@@ -86,11 +86,14 @@ impl Store {
     /// checkpoint does not use are forgotten. This reads the inner nodes of every tree, which are
     /// about 1% of the file.
     pub fn examine_damage(&self) -> Result<Examination, StorageError> {
-        let (pager, mut found) = (self.pager(), Examination::default());
+        let pager = self.pager();
+        let mut found = Examination::default();
         let suspects = pager.damage.take();
         let Some(oldest) = suspects.values().map(|at| at.checkpoint).min() else {
             return Ok(found);
         };
+
+        // A page does not say which tree it belongs to, so search all trees for the suspects.
         let trees = self.0.state().catalogue.trees.clone();
         let mut inner = Vec::new();
         for ((group, kind), root) in trees {
@@ -104,20 +107,22 @@ impl Store {
                     let from = Bytes::copy_from_slice(&from);
                     let leaf =
                         LostLeaf { group, kind, from, entries, page, pages, checkpoint, crc };
-                    let leaf = Some(leaf).filter(|_| level == 0 && pages <= LEAF_PAGES_MAX);
-                    DamagedPage { group, offset: at.offset(), leaf }
+                    let can_be_rebuilt = level == 0 && pages <= LEAF_PAGES_MAX;
+                    DamagedPage { group, offset: at.offset(), leaf: can_be_rebuilt.then_some(leaf) }
                 };
-                if is_among(&suspects, &at)
-                    && (pager.is_damaged(&at)? || unless_damaged(pager.read_extent(&at))?.is_none())
-                {
+
+                if is_among(&suspects, &at) && self.is_still_damaged(&at)? {
                     if !self.rewrite_from_cache(&at)? && !self.rewrite_from_copy(&at)? {
                         probe("repair/page-has-no-local-copy");
                         found.damaged.push(describe());
-                        inner.extend((level > 0).then_some(subtree));
+                        if level > 0 {
+                            inner.push(subtree);
+                        }
                         continue;
                     }
                     found.repaired.push(describe());
                 }
+
                 // A node is never older than its children, so skip a subtree whose root is older
                 // than every damaged page.
                 if level == 0 || at.checkpoint < oldest {
@@ -129,6 +134,7 @@ impl Store {
                     inner.push(subtree);
                     continue;
                 };
+
                 for i in 0..node.body.len() {
                     let child = node.body.record(i);
                     if level > 1 || is_among(&suspects, &child.page) {
@@ -143,9 +149,16 @@ impl Store {
                 }
             }
         }
+
         self.rebuild_inner_nodes(&inner, &mut found)?;
         pager.damage.mark_examined(found.damaged.iter().map(|it| it.offset / PAGE_BYTES as u64));
         Ok(found)
+    }
+
+    /// Returns whether the extent is damaged on the device or in the page cache.
+    fn is_still_damaged(&self, at: &PageRef) -> Result<bool, StorageError> {
+        let pager = self.pager();
+        Ok(pager.is_damaged(at)? || unless_damaged(pager.read_extent(at))?.is_none())
     }
 
     fn rebuild_inner_nodes(
@@ -154,11 +167,11 @@ impl Store {
         found: &mut Examination,
     ) -> Result<(), StorageError> {
         let pager = self.pager();
-        if !pager.damage.note_inner_nodes(lost.iter().map(|node| node.at).collect())
-            || lost.is_empty()
-        {
+        let has_changed = pager.damage.note_inner_nodes(lost.iter().map(|node| node.at).collect());
+        if !has_changed || lost.is_empty() {
             return Ok(());
         }
+
         probe("repair/orphans-sought");
         let orphans = Orphans::find(self)?;
         for node in lost {
@@ -184,6 +197,7 @@ impl Store {
                 return self.rewrite(at, &image);
             }
         }
+
         let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
         probe("repair/page-taken-from-node-cache");
         // The rewritten page must have its original checksum. Try the cached node's buffer first:
@@ -201,6 +215,7 @@ impl Store {
             probe("repair/page-image-not-written");
             return Ok(false);
         }
+
         let pager = self.pager();
         debug_assert_eq!(crc32fast::hash(image), at.crc, "a page is replaced with other data");
         pager.file.write_at(&[image], at.offset())?;
@@ -218,9 +233,11 @@ impl Store {
         let pin = self.0.epochs.durable();
         let view = View::new(self.clone(), root.unwrap_or_default(), pin, Vec::new(), None);
         drop(state);
+
         let capacity = leaf.pages.min(LEAF_PAGES_MAX) as usize * PAGE_BYTES;
         let collect = || {
-            let (mut cursor, mut body) = (view.cursor_once(), Slotted::with_capacity(capacity));
+            let mut cursor = view.cursor_once();
+            let mut body = Slotted::with_capacity(capacity);
             cursor.seek(&leaf.from)?;
             while (body.len() as u64) < leaf.entries
                 && body.used_bytes() <= capacity.max(HEADER_BYTES)
@@ -230,6 +247,7 @@ impl Store {
             }
             Ok(body)
         };
+
         let at = leaf.reference();
         let image = unless_damaged(collect())?.map(|body| encode(&body, 0, &at));
         Ok(image.filter(|image| is_image_of(&at, image)).map(Bytes::from))
@@ -239,10 +257,11 @@ impl Store {
     /// false and writes nothing if the checksum is wrong, or if the leaf is no longer in use.
     pub fn repair_leaf(&self, leaf: &LostLeaf, image: &[u8]) -> Result<bool, StorageError> {
         let root = self.0.state().catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();
-        let Some((mut at, top)) = root.and_then(|root| Some((root.page()?, root.level))) else {
+        let Some((mut at, top)) = root.and_then(|root| root.page_and_level()) else {
             probe("repair/leaf-of-deleted-tree-dropped");
             return Ok(false);
         };
+
         for level in (1..=top).rev() {
             let Some(node) = unless_damaged(self.pager().load_once(&at, level))? else {
                 probe("repair/leaf-below-damaged-node-dropped");
@@ -250,10 +269,12 @@ impl Store {
             };
             at = node.body.record(node.body.child_for(&leaf.from)).page;
         }
+
         if at != leaf.reference() {
             probe("repair/replaced-leaf-dropped");
+            return Ok(false);
         }
-        Ok(at == leaf.reference() && self.rewrite(&at, image)?)
+        self.rewrite(&at, image)
     }
 }
 

@@ -64,7 +64,8 @@ impl Store {
         groups: usize,
         is_short: bool,
     ) -> Result<u64, StorageError> {
-        let (mut extents, mut changed) = (Vec::new(), groups as u64);
+        let mut extents = Vec::new();
+        let mut changed = groups as u64;
         let format = self.format();
         for (group, _, view) in trees {
             if let Some(Child::Mem(root)) = &view.root().child {
@@ -74,17 +75,22 @@ impl Store {
                 changed += 1;
             }
         }
+
+        // Each changed entry rewrites a path of the catalogue, but no checkpoint writes more than
+        // all of its nodes.
         let catalogue = self.0.state().catalogue.root.clone();
         let all = (catalogue.entries + changed) / CATALOGUE_ENTRIES_PER_NODE + 3;
         let touched = changed * (u64::from(catalogue.level) + 2) + CATALOGUE_NODES_MOVED;
         extents.extend((0..all.min(touched)).map(|_| NODE_PAGES));
+
         // Also reserve space for rewriting the whole free-space map: all its chunks, and the index
         // that lists them.
-        let pages =
-            self.sizes().file_bytes / PAGE + extents.iter().map(|it| u64::from(*it)).sum::<u64>();
+        let new_pages: u64 = extents.iter().map(|pages| u64::from(*pages)).sum();
+        let pages = self.sizes().file_bytes / PAGE + new_pages;
         let chunks = pages / chunk_pages() + 2;
         extents.extend((0..chunks).map(|_| 1));
         extents.push(1 + (chunks / 128) as u32);
+
         self.0.space().set_tight(is_short);
         match self.reserve_meta_pages() {
             0 => self.reserve_extents(extents),
@@ -111,7 +117,8 @@ impl Store {
         &self,
         lengths: impl Iterator<Item = (usize, usize)>,
     ) -> Result<u64, StorageError> {
-        let (mut extents, mut small_bytes) = (Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut small_bytes = 0;
         // A key counts twice, because a parent node may need all of it as a separator.
         for bytes in lengths.map(|(key, value)| 2 * key + value + 64) {
             if bytes > PAGE_BYTES / 2 {
@@ -123,11 +130,16 @@ impl Store {
             }
         }
         extents.extend((0..small_bytes / PAGE_BYTES + LOADER_NODES).map(|_| NODE_PAGES));
+
         let mut reserved = self.0.reserved();
         let before = std::mem::replace(&mut reserved.load, extents);
         // Reuse the pages of aborted loads, because an idle member takes no checkpoint that would. A
         // running checkpoint, however, must allocate where its forecast said.
-        let position = reserved.checkpoint.is_empty().then(|| self.0.space().rewind_to_discarded());
+        let mut position = None;
+        if reserved.checkpoint.is_empty() {
+            position = Some(self.0.space().rewind_to_discarded());
+        }
+
         let missing = self.extend_for(&reserved)?;
         if missing > 0 {
             // The new reservation failed. Restore the previous one, since other loaders may still
@@ -150,6 +162,8 @@ impl Store {
         if reserved.is_file_deleted {
             return file.len();
         }
+
+        // If space is missing, try once more with short runs of free pages reused too.
         loop {
             let mut space = self.0.space();
             space.ensure_read(self.pager())?;
@@ -166,10 +180,12 @@ impl Store {
 
     /// Unshares those of `pages` that may be allocated next. Returns the bytes that did not fit.
     fn unshare_free_pages(&self, pages: Range<u64>) -> u64 {
-        let (file, span) = (&self.pager().file, pages.start * PAGE..pages.end * PAGE);
+        let file = &self.pager().file;
+        let span = pages.start * PAGE..pages.end * PAGE;
         if self.free_bytes().unwrap_or(u64::MAX) > AMPLE_BYTES + (span.end - span.start) {
             return 0;
         }
+
         let mut missing = 0;
         for shared in file.shared_ranges(span) {
             let runs = self.0.space().usable_runs(shared.start / PAGE..shared.end.div_ceil(PAGE));
@@ -191,13 +207,16 @@ impl Store {
 
     /// Returns how much space inside the store file can be reused.
     pub fn reusable(&self) -> Reusable {
-        let (oldest, stored_pages) = (self.0.epochs.oldest(), self.0.state().meta.used);
+        let oldest = self.0.epochs.oldest();
+        let stored_pages = self.0.state().meta.used;
         let space = self.0.space();
+
         // If the free-space map has not been read yet, use an estimate: every page that the newest
         // checkpoint does not use counts as free. That is too high if the previous checkpoint still
         // uses some of those pages.
         let unread = (space.pages().saturating_sub(stored_pages), 0);
         let (free, releasable) = space.reusable(oldest).unwrap_or(unread);
+
         let beyond = self.pager().file.len().unwrap_or(0).saturating_sub(space.pages() * PAGE);
         Reusable { free_bytes: free * PAGE + beyond, releasable_bytes: releasable * PAGE }
     }
@@ -205,12 +224,14 @@ impl Store {
     /// Resizes the reserve file, which sets disk space aside for checkpoints, to `bytes` if the
     /// disk has space. Returns the resulting length.
     pub fn resize_reserve_file(&self, bytes: u64) -> Result<u64, StorageError> {
-        let (disk, path) = (&*self.0.disk, reserve_path(self.path()));
+        let disk = &*self.0.disk;
+        let path = reserve_path(self.path());
         let mode = if disk.exists(&path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
         let file = match disk.open(&path, mode) {
             Err(error) if error.is_no_space() => return Ok(0),
             file => file?,
         };
+
         if file.len()? > bytes {
             file.set_len(bytes)?;
             // Sync the truncation, because some file systems make the freed blocks available only
@@ -238,6 +259,7 @@ impl Store {
             disk.unlink(&reserve)?;
             disk.sync_dir(directory(path))?;
         }
+
         let file = disk.open(path, OpenMode::ReadWrite)?;
         let (newest, older) = read_metas(&*file, file.len()? / PAGE)?;
         // Truncation must keep the pages of both the newest and the previous checkpoint. So do not
@@ -265,7 +287,11 @@ fn directory(file: &Path) -> &Path {
 /// could not be allocated.
 pub(super) fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
     let len = file.len()?;
-    let Some(more) = bytes.checked_sub(len).filter(|more| *more > 0) else { return Ok(0) };
+    if bytes <= len {
+        return Ok(0);
+    }
+    let more = bytes - len;
+
     // Check the free space first. A fallocate that fails keeps the blocks that it got, so the disk
     // would be full until the file is truncated again. If the free space is reported as zero, try
     // anyway: the disk is already full, and the call may succeed with the blocks that the file
@@ -274,6 +300,7 @@ pub(super) fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64
     if (1..more).contains(&free) {
         return Ok(more - free);
     }
+
     match file.allocate_range(len, more) {
         Err(error) if error.is_no_space() => {
             if file.len()? > len {

@@ -28,8 +28,8 @@ impl LostRange {
     fn within(&self, other: &LostRange) -> Option<LostRange> {
         let from = (&self.from).max(&other.from).clone();
         let to = self.to.iter().chain(&other.to).min().cloned();
-        Some(LostRange { from, to, entries: self.entries })
-            .filter(|range| range.contains(&range.from))
+        let common = LostRange { from, to, entries: self.entries };
+        if common.contains(&common.from) { Some(common) } else { None }
     }
 }
 
@@ -78,7 +78,8 @@ impl View {
         copies: &[View],
         visit: &mut Visitor<'_>,
     ) -> Result<Vec<LostRange>, StorageError> {
-        let (body, mut lost) = (&node.body, Vec::new());
+        let body = &node.body;
+        let mut lost = Vec::new();
         for i in 0..body.len() {
             if node.is_leaf() {
                 if range.contains(body.key(i)) {
@@ -86,6 +87,7 @@ impl View {
                 }
                 continue;
             }
+
             let to = (i + 1 < body.len()).then(|| body.key_shared(i + 1));
             let child = LostRange { from: body.key_shared(i), to, entries: body.record(i).entries };
             let Some(range) = child.within(range) else { continue };
@@ -111,5 +113,5 @@ fn fill(
             visit(key, value)
         })?;
     }
-    Ok(Vec::from_iter((gap.entries > 0).then_some(gap)))
+    Ok(if gap.entries > 0 { vec![gap] } else { Vec::new() })
 }

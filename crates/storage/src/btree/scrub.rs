@@ -8,7 +8,7 @@
 use super::allocator::StoredMap;
 use super::catalogue::{self, TreeKind};
 use super::meta::Meta;
-use super::node::Node;
+use super::node::{Node, Root};
 use super::page::{PAGE_BYTES, PageRef};
 use super::pager::{Pager, unless_damaged};
 use super::store::Store;
@@ -69,40 +69,46 @@ impl Walk<'_> {
     ) -> Result<Option<Vec<u8>>, StorageError> {
         self.bytes += bytes_of(at);
         let read = unless_damaged(self.pager.read_from(Source::Device, at, level))?;
-        if read.is_none() {
+        let Some(node) = read else {
             probe("scrub/page-damaged");
+            self.has_damage = true;
+
+            // End the step once at a damaged inner node. If `examine_damage` repairs it before the
+            // next step, the pass reads the nodes below it too.
+            if level > 0 && self.paused_at.insert(*at) {
+                self.budget = 0;
+                return Ok(Some(from.unwrap_or_default().to_vec()));
+            }
+            return Ok(None);
+        };
+        if level == 0 {
+            return Ok(None);
         }
-        self.has_damage |= read.is_none();
-        // End the step once at a damaged inner node. If `examine_damage` repairs it before the next
-        // step, the pass reads the nodes below it too.
-        if read.is_none() && level > 0 && self.paused_at.insert(*at) {
-            self.budget = 0;
-            return Ok(Some(from.unwrap_or_default().to_vec()));
-        }
-        let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
+
         let first = from.map_or(0, |from| node.body.child_for(from));
         let mut intact_until = first;
         for i in first..node.body.len() {
             if i < intact_until {
                 continue;
             }
+
             // Read the first child even if the byte budget is used up, so that every step makes
             // progress.
             if i > first && self.bytes >= self.budget {
                 return Ok(Some(node.body.key(i).to_vec()));
             }
+
             if level == 1 && !self.has_damage {
                 intact_until = i + self.intact_leaves(&node, i);
                 if i < intact_until {
                     continue;
                 }
             }
-            let rest =
-                self.node(&node.body.record(i).page, level - 1, from.filter(|_| i == first))?;
-            // An empty key stands for the start of the child.
-            let rest = rest.map(|key| if key.is_empty() { node.body.key(i).to_vec() } else { key });
-            if rest.is_some() {
-                return Ok(rest);
+
+            let child_from = if i == first { from } else { None };
+            if let Some(key) = self.node(&node.body.record(i).page, level - 1, child_from)? {
+                // An empty key stands for the start of the child.
+                return Ok(Some(if key.is_empty() { node.body.key(i).to_vec() } else { key }));
             }
         }
         Ok(None)
@@ -112,23 +118,30 @@ impl Walk<'_> {
     /// device does not read ahead. Returns how many of them precede the first doubtful one.
     fn intact_leaves(&mut self, parent: &Node, first: usize) -> usize {
         let leaves = || (first..parent.body.len()).map(|i| parent.body.record(i).page);
-        let (start, mut length, mut count) = (parent.body.record(first).page.offset(), 0, 0);
+        let start = parent.body.record(first).page.offset();
         let limit = self.budget.saturating_sub(self.bytes).min(RUN_BYTES_MAX);
         let limit = buggify::limit("scrub-run", limit, limit.min(8 << 10));
+
+        let mut length = 0;
+        let mut count = 0;
         for at in leaves() {
-            if at.offset().checked_sub(start) != Some(length) || length + bytes_of(&at) > limit {
+            let is_adjacent = at.offset().checked_sub(start) == Some(length);
+            if !is_adjacent || length + bytes_of(&at) > limit {
                 break;
             }
-            (length, count) = (length + bytes_of(&at), count + 1);
+            length += bytes_of(&at);
+            count += 1;
         }
         if count < 2 {
             return 0;
         }
+
         let mut run = vec![0; length as usize];
         if Source::Device.read(&*self.pager.file, &mut run, start).is_err() {
             probe("scrub/leaves-unreadable");
             return 0;
         }
+
         let image = |at: &PageRef| &run[(at.offset() - start) as usize..][..bytes_of(at) as usize];
         let intact: Vec<PageRef> =
             leaves().take(count).take_while(|at| crc32fast::hash(image(at)) == at.crc).collect();
@@ -164,6 +177,7 @@ impl Store {
             probe("scrub/waits-for-deleted-store");
             return Ok(StoreScrubStep::default());
         }
+
         let mut walk = Walk {
             pager: self.pager(),
             bytes: 0,
@@ -174,42 +188,59 @@ impl Store {
         let (mut tree, mut from) =
             scrub.position.take().unwrap_or(((GroupId(0), TreeKind(0)), Vec::new()));
         while walk.bytes < walk.budget {
-            let next = self
-                .0
-                .state()
-                .catalogue
-                .trees
-                .range(tree..)
-                .next()
-                .map(|(key, root)| (*key, root.clone()));
-            let Some((key, root)) = next else { return self.scrub_shared_pages(walk) };
-            let start = Some(&from[..]).filter(|_| key == tree);
-            let rest =
-                root.page().map(|at| walk.node(&at, root.level, start)).transpose()?.flatten();
-            (tree, from) = match (rest, key.1.0.checked_add(1)) {
+            let Some((key, root)) = self.first_tree_from(tree) else {
+                return self.scrub_shared_pages(walk);
+            };
+
+            // If the remembered tree is gone, the key means nothing in the next one.
+            let start = if key == tree { Some(&from[..]) } else { None };
+            let rest = match root.page() {
+                Some(at) => walk.node(&at, root.level, start)?,
+                None => None,
+            };
+
+            let (group, kind) = key;
+            (tree, from) = match (rest, kind.0.checked_add(1)) {
                 (Some(rest), _) => (key, rest),
-                (None, Some(kind)) => ((key.0, TreeKind(kind)), Vec::new()),
-                (None, None) => ((GroupId(key.0.0 + 1), TreeKind(0)), Vec::new()),
+                (None, Some(next_kind)) => ((group, TreeKind(next_kind)), Vec::new()),
+                (None, None) => ((GroupId(group.0 + 1), TreeKind(0)), Vec::new()),
             };
         }
+
         scrub.position = Some((tree, from));
         Ok(StoreScrubStep { bytes: walk.bytes, ..StoreScrubStep::default() })
     }
 
+    /// Returns the first tree of the newest checkpoint that is not before `tree`, and its root.
+    fn first_tree_from(&self, tree: (GroupId, TreeKind)) -> Option<((GroupId, TreeKind), Root)> {
+        let state = self.0.state();
+        let (key, root) = state.catalogue.trees.range(tree..).next()?;
+        Some((*key, root.clone()))
+    }
+
+    /// Ends a pass by checking the pages that belong to the whole store.
     fn scrub_shared_pages(&self, walk: Walk<'_>) -> Result<StoreScrubStep, StorageError> {
-        let (pager, meta, mut rebuilt) = (self.pager(), self.0.state().meta.clone(), Vec::new());
+        let pager = self.pager();
+        let meta = self.0.state().meta.clone();
+        let mut rebuilt = Vec::new();
         let mut walk = Walk { budget: u64::MAX, has_damage: false, ..walk };
+
         if self.compare_copies()? {
             probe("scrub/essential-page-damaged");
             rebuilt.push(ESSENTIAL_PAGE);
         }
-        let (root, bytes_before) = (catalogue::root_of(&meta), walk.bytes);
-        root.page().map(|at| walk.node(&at, root.level, None)).transpose()?;
+
+        let root = catalogue::root_of(&meta);
+        let bytes_before = walk.bytes;
+        if let Some(at) = root.page() {
+            walk.node(&at, root.level, None)?;
+        }
         if walk.has_damage {
             probe("scrub/catalogue-damaged");
             self.0.state().is_catalogue_damaged = true;
             rebuilt.push("catalogue");
         }
+
         let mut space = self.0.space();
         space.ensure_read(pager)?;
         let map_pages: u64 = space.map_pages().map(|at| u64::from(at.pages)).sum();
@@ -219,6 +250,7 @@ impl Store {
             self.0.space().rewrite_map();
             rebuilt.push("free-space map");
         }
+
         // Skip the meta pages while a checkpoint is running. It is about to replace one of them,
         // and the following checkpoint replaces the other.
         if !self.0.busy.load(Ordering::Acquire) {
@@ -232,19 +264,20 @@ impl Store {
                 pager.file.sync_data().inspect_err(|_| self.0.mark_unsynced())?;
                 rebuilt.push("newest meta page");
             }
-            if self
-                .read_meta(1 - meta.page())?
-                .is_none_or(|older| older.checkpoint + 1 != meta.checkpoint)
-            {
+
+            let older = self.read_meta(1 - meta.page())?;
+            if older.is_none_or(|older| older.checkpoint + 1 != meta.checkpoint) {
                 probe("scrub/older-meta-damaged");
                 rebuilt.push("older meta page");
             }
+
             let catalogue_pages = (walk.bytes - bytes_before) / PAGE_BYTES as u64;
             if rebuilt.is_empty() && self.find_leaks(&meta, map_pages, catalogue_pages)? {
                 probe("scrub/leaked-pages-found");
                 rebuilt.push("free-space map");
             }
         }
+
         Ok(StoreScrubStep { bytes: walk.bytes, rebuilt, is_done: true })
     }
 
@@ -258,10 +291,14 @@ impl Store {
         }
         let roots =
             trees.iter().filter_map(|((_, kind), root)| Some((*kind, root.page()?, root.level)));
-        let (mut stack, mut nodes) = (roots.collect::<Vec<_>>(), Vec::new());
+
+        let mut stack: Vec<_> = roots.collect();
+        let mut nodes = Vec::new();
         while let Some((kind, at, level)) = stack.pop() {
             nodes.push((kind, at.offset()));
-            if let Some(Ok(node)) = (level > 0).then(|| self.pager().load_once(&at, level)) {
+            if level > 0
+                && let Ok(node) = self.pager().load_once(&at, level)
+            {
                 stack.extend(
                     (0..node.body.len()).map(|i| (kind, node.body.record(i).page, level - 1)),
                 );
@@ -271,9 +308,9 @@ impl Store {
     }
 
     fn read_meta(&self, page: u64) -> Result<Option<Meta>, StorageError> {
-        let (file, offset, mut bytes) =
-            (&*self.pager().file, page * PAGE_BYTES as u64, vec![0; PAGE_BYTES]);
-        match Source::Device.read_twice(file, &mut bytes, offset) {
+        let offset = page * PAGE_BYTES as u64;
+        let mut bytes = vec![0; PAGE_BYTES];
+        match Source::Device.read_twice(&*self.pager().file, &mut bytes, offset) {
             Err(error) if is_medium_error(&error) => Ok(None),
             read => read.map(|()| Meta::decode(&bytes, page).ok()),
         }

@@ -177,18 +177,21 @@ impl Store {
             let source = std::io::Error::from(std::io::ErrorKind::AlreadyExists);
             return Err(StorageError::io("create", path, source));
         }
+
         let mut temporary = PathBuf::from(path).into_os_string();
         temporary.push(".tmp");
         let temporary = PathBuf::from(temporary);
         if disk.exists(&temporary)? {
             disk.unlink(&temporary)?;
         }
+
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
         let first = Meta::empty(identity, 0).encode();
         let second = Meta::empty(identity, 1).encode();
         file.write_at(&[&first, &second], 0)?;
         file.sync_data()?;
         drop(file);
+
         disk.rename(&temporary, path)?;
         disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
         Store::open_shaped(disk, path, options, shape)
@@ -226,7 +229,8 @@ impl Store {
         options: StoreOptions,
         mode: OpenMode,
     ) -> Result<Store, StorageError> {
-        let (shape, copies) = (Shape::DEFAULT, || Some(Images::of_store(&*disk, path)));
+        let shape = Shape::DEFAULT;
+        let copies = || Some(Images::of_store(&*disk, path));
         let opened = if mode == OpenMode::Read {
             Store::open_file(disk.clone(), disk.open(path, mode)?, options, shape, copies())
         } else {
@@ -236,12 +240,14 @@ impl Store {
             Err(error) if error.is_damaged_page() => error,
             opened => return opened,
         };
+
         probe("recovery/store-catalogue-unreadable");
         let file = disk.open(path, mode)?;
         let pages = file.len()? / PAGE_BYTES as u64;
         let (newest, Some(older)) = read_metas(&*file, pages)? else { return Err(error) };
-        let (metas, copies) = ((older, None), copies());
-        let store = Store::open_at(disk, file.clone(), metas, options, shape, copies)?;
+        let copies = copies();
+        let store = Store::open_at(disk, file.clone(), (older, None), options, shape, copies)?;
+
         if mode != OpenMode::Read {
             probe("recovery/store-newest-checkpoint-abandoned");
             // The abandoned newest checkpoint's pages are about to be reused. Erase its meta page,
@@ -260,9 +266,8 @@ impl Store {
     ) -> Result<Option<Store>, StorageError> {
         let file = disk.open(path, OpenMode::Read)?;
         let (_, older) = read_metas(&*file, file.len()? / PAGE_BYTES as u64)?;
-        older
-            .map(|it| Store::open_at(disk, file, (it, None), options, Shape::DEFAULT, None))
-            .transpose()
+        let Some(older) = older else { return Ok(None) };
+        Store::open_at(disk, file, (older, None), options, Shape::DEFAULT, None).map(Some)
     }
 
     pub(super) fn open_shaped(
@@ -282,11 +287,13 @@ impl Store {
         copies: Option<Images>,
     ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
+
         // A killed process may have left its last checkpoint only in the OS page cache, so sync the
         // file. The caller relies on that checkpoint being durable, for example when it creates a
         // WAL that continues from it.
         let has_marker = disk.exists(&unsynced_marker_path(path))?;
         file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
+
         let store = Store::open_file(disk, file, options, shape, copies)?;
         if has_marker {
             probe("recovery/store-unsynced-meta-rewritten");
@@ -303,12 +310,14 @@ impl Store {
     /// page is lost, the store falls back to the previous checkpoint, which is correct because the
     /// newest one was never reported as durable.
     fn rewrite_unsynced_meta(&self) -> Result<(), StorageError> {
-        let (meta, pager, disk) = (self.0.state().meta.clone(), self.pager(), &self.0.disk);
+        let meta = self.0.state().meta.clone();
+        let pager = self.pager();
         pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
         pager.file.sync_data()?;
+
         let marker = unsynced_marker_path(self.path());
-        disk.unlink(&marker)?;
-        disk.sync_dir(marker.parent().unwrap_or(Path::new(".")))
+        self.0.disk.unlink(&marker)?;
+        self.0.disk.sync_dir(marker.parent().unwrap_or(Path::new(".")))
     }
 
     fn open_file(
@@ -343,9 +352,11 @@ impl Store {
             damage: Default::default(),
             fallback: Mutex::new(copies),
         };
+
         let catalogue = catalogue::read(&pager, &newest)?;
         let older_format = older.as_ref().map_or(BASE_FORMAT, |older| older.format);
         let format = newest.format.max(BASE_FORMAT);
+
         // A damaged older checkpoint is treated as absent, and does not prevent opening the newest.
         let older = older.and_then(|older| {
             let read = catalogue::read(&pager, &older).ok()?;
@@ -353,6 +364,7 @@ impl Store {
         });
         let (older, older_metas) = older.unzip();
         let older_metas = older_metas.unwrap_or_default();
+
         let state = State {
             meta: newest.clone(),
             older_format,
@@ -451,13 +463,8 @@ impl Store {
     }
     /// Returns the metadata that each group stored with the newest checkpoint.
     pub fn group_metas(&self) -> BTreeMap<GroupId, Bytes> {
-        self.0
-            .state()
-            .catalogue
-            .metas
-            .iter()
-            .map(|(group, it)| (*group, it.clone().into()))
-            .collect()
+        let state = self.0.state();
+        state.catalogue.metas.iter().map(|(group, meta)| (*group, meta.clone().into())).collect()
     }
     /// Returns a group's metadata in the newest checkpoint and in the older one. If the newest meta
     /// page is lost, WAL replay starts from the older checkpoint. If only one checkpoint is valid,
@@ -547,18 +554,23 @@ pub(super) fn read_metas(
     for page in 0..META_PAGES {
         let mut bytes = vec![0; PAGE_BYTES];
         let offset = page * PAGE_BYTES as u64;
-        let read = match file
+
+        // One bad sector can make its neighbours unreadable through the page cache, so retry on the
+        // device.
+        let read = file
             .read_at(&mut bytes, offset)
-            .or_else(|_| Source::Device.read(file, &mut bytes, offset).map(|()| PAGE_BYTES))
-        {
+            .or_else(|_| Source::Device.read(file, &mut bytes, offset).map(|()| PAGE_BYTES));
+        let read = match read {
             Err(error) if is_medium_error(&error) => 0,
             read => read?,
         };
+
         match Meta::decode(&bytes[..read], page) {
             Ok(meta) => valid.push(meta),
             Err(what) => wrong.push(format!("page {page}: {what}")),
         }
     }
+
     valid.sort_by_key(|meta| std::cmp::Reverse(meta.checkpoint));
     let mut valid = valid.into_iter();
     let Some(newest) = valid.next() else {
@@ -566,6 +578,7 @@ pub(super) fn read_metas(
         let found = wrong.join("; ");
         return Err(StorageError::corrupt(file.path(), 0, Expected::MetaPage, found));
     };
+
     if newest.high > pages {
         probe("recovery/store-truncated-refused");
         let expected = format!(
@@ -575,6 +588,7 @@ pub(super) fn read_metas(
         let end = pages * PAGE_BYTES as u64;
         return Err(StorageError::corrupt(file.path(), end, expected, "the end of the file"));
     }
+
     let older = valid.next().filter(|older| {
         older.identity == newest.identity
             && older.checkpoint + 1 == newest.checkpoint

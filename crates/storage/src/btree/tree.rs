@@ -48,15 +48,14 @@ impl Store {
         let root = state.catalogue.trees.get(&(group, kind)).cloned();
         let is_excluded = state.part.as_ref().is_some_and(|part| !part.contains(&group));
         drop(state);
+
         assert!(
             root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
             "a stored tree is opened while a checkpoint runs"
         );
         Tree::new(self.clone(), group, kind, root.unwrap_or_default(), Vec::new())
     }
-}
 
-impl Store {
     /// Returns a handle to an empty tree, even if the store has a tree for this `group` and `kind`.
     /// Checkpointing the returned tree replaces the stored one, so do that only on purpose.
     pub fn empty_tree(&self, group: GroupId, kind: TreeKind) -> Tree {
@@ -143,8 +142,11 @@ impl Tree {
     ) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
         let pager = self.store.pager();
+
+        // The change of the hash depends on the replaced value.
         let mode = if self.hash_change.is_some() { ValueMode::Copy } else { mode };
         let old = insert::put(pager, &mut self.root, key, value, live, &self.trail, mode)?;
+
         self.record_growth(before);
         self.record_hash_change(key, old.as_ref(), Some((value, live)));
         Ok(old)
@@ -219,8 +221,13 @@ impl Tree {
     /// Returns a snapshot of the tree in which the values in `buffer`, the tree's overwrite buffer,
     /// take precedence. See the `buffered` module.
     pub(super) fn view_with_buffer(&self, buffer: Option<View>) -> View {
-        let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
-        View::new(store, root, self.store.pin(), loose, buffer)
+        View::new(
+            self.store.clone(),
+            self.root.clone(),
+            self.store.pin(),
+            self.loose.clone(),
+            buffer,
+        )
     }
 
     /// Marks the nodes beyond file offset `offset` as dirty, so that the next checkpoint rewrites
@@ -266,11 +273,13 @@ impl Tree {
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         self.loose.retain(|pages| !pages.is_owned());
+
         let Some(Child::Mem(node)) = &mut self.root.child else { return };
         match node.written() {
             Some(page) if page.checkpoint <= upto => self.root.child = Some(Child::Page(page)),
             Some(_) => {}
             None if !node.is_leaf() => adopt_below(node, upto),
+            // The checkpoint has stored this leaf inline, so it has no page.
             None if self.is_stored() => {
                 self.root = self.store.0.state().catalogue.trees[&(self.group, self.kind)].clone()
             }
@@ -281,11 +290,12 @@ impl Tree {
 
 fn adopt_below(slot: &mut Arc<Node>, upto: u64) {
     let is_done = |child: &Arc<Node>| child.written().is_some_and(|page| page.checkpoint <= upto);
-    if slot.is_leaf()
-        || !slot.children.iter().flatten().any(|child| is_done(child) || !child.is_leaf())
-    {
+    let may_have_work = |child: &Arc<Node>| is_done(child) || !child.is_leaf();
+    // Check first, because `make_mut` copies a node that a view shares.
+    if slot.is_leaf() || !slot.children.iter().flatten().any(may_have_work) {
         return;
     }
+
     let node = make_mut(slot);
     for i in 0..node.children.len() {
         let Some(child) = &mut node.children[i] else { continue };

@@ -97,17 +97,18 @@ fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
         let state = store.state();
         (state.meta.clone(), state.catalogue.trees.clone(), store.epochs.durable())
     };
+
     let mut verifier = Verifier { store, seen: Bits::default(), report: VerifyReport::default() };
     verifier.report.checkpoint = meta.checkpoint;
-    for page in 0..META_PAGES {
-        verifier.seen.set(page, true);
-    }
+    verifier.seen.insert_range(0..META_PAGES);
     verifier.meta_page(&meta)?;
+
     let root = catalogue::root_of(&meta);
     if let Some(at) = root.page() {
         let found = verifier.node(&at, root.level, b"", None)?;
         verifier.compare(&at, "catalogue entries", root.entries, found.0);
     }
+
     let listed = catalogue::read(&store.pager, &meta);
     if let Some(listed) = verifier.report.report_corruption(listed)? {
         if listed.trees.keys().ne(stored.keys()) {
@@ -116,6 +117,7 @@ fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
                 "the list of B-trees in the store file differs from the list in memory".into(),
             );
         }
+
         for root in listed.trees.values() {
             verifier.report.trees += 1;
             let (mut entries, mut live) = (root.entries, root.live);
@@ -128,6 +130,7 @@ fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
             verifier.report.live += live;
         }
     }
+
     verifier.space(&meta)?;
     Ok(verifier.report)
 }
@@ -147,6 +150,7 @@ impl Verifier<'_> {
         let mut bytes = vec![0; PAGE_BYTES];
         let offset = meta.page() * PAGE_BYTES as u64;
         Source::Cache.read_around_errors(&*self.store.pager.file, &mut bytes, offset)?;
+
         match Meta::decode(&bytes, meta.page()) {
             Ok(found) if found == *meta || found.checkpoint > meta.checkpoint => {}
             Ok(found) => {
@@ -175,14 +179,14 @@ impl Verifier<'_> {
             self.report.problem(at.offset(), line);
             return false;
         }
+
         let again = pages.clone().any(|page| self.seen.get(page));
         if again {
             self.report.problem(at.offset(), format!("pages {pages:?} are referenced twice"));
             return false;
         }
-        for page in pages {
-            self.seen.set(page, true);
-        }
+
+        self.seen.insert_range(pages);
         true
     }
 
@@ -200,6 +204,7 @@ impl Verifier<'_> {
         }
         let read = self.store.pager.read(at, level);
         let Some(node) = self.report.report_corruption(read)? else { return Ok((0, 0)) };
+
         let body = &node.body;
         if !body.entries_are_disjoint() {
             self.report.problem(at.offset(), "entries overlap".into());
@@ -208,7 +213,7 @@ impl Verifier<'_> {
             let key = body.key(i);
             let first_of_inner = level > 0 && i == 0;
             let ordered = i == 0 || body.key(i - 1) < key;
-            let inside = (first_of_inner && key.is_empty()) || (!first_of_inner && key >= lower);
+            let inside = if first_of_inner { key.is_empty() } else { key >= lower };
             if !ordered || !inside || upper.is_some_and(|upper| key >= upper) {
                 self.report.problem(at.offset(), format!("key {i} is out of order"));
             }
@@ -216,11 +221,13 @@ impl Verifier<'_> {
         if level == 0 {
             return Ok((body.len() as u64, body.live() as u64));
         }
+
         let (mut entries, mut live) = (0u64, 0u64);
         for i in 0..body.len() {
             let record = body.record(i);
             let from = if i == 0 { lower } else { body.key(i) };
             let to = if i + 1 < body.len() { Some(body.key(i + 1)) } else { upper };
+
             let found = self.node(&record.page, level - 1, from, to)?;
             self.compare(&record.page, "entries in a subtree", record.entries, found.0);
             self.compare(&record.page, "live entries in a subtree", record.live, found.1);
@@ -237,11 +244,13 @@ impl Verifier<'_> {
             self.reach(at);
         }
         self.report.pages = self.seen.count();
+
         // The free-space map is missing if no tree was ever written to the store. In that case only
         // the meta pages are in use.
-        for page in (0..META_PAGES).filter(|_| meta.space.is_none()) {
-            map.used.set(page, true);
+        if meta.space.is_none() {
+            map.used.insert_range(0..META_PAGES);
         }
+
         for page in 0..self.seen.top().max(map.used.top()) {
             let what = match (self.seen.get(page), map.used.get(page)) {
                 (true, false) => {
@@ -255,6 +264,7 @@ impl Verifier<'_> {
             };
             self.report.problem(page * PAGE_BYTES as u64, format!("page {page}: {what}"));
         }
+
         if map.used.count() != meta.used {
             let line = format!(
                 "the store file's free-space map marks {} pages as in use, but its meta page says \

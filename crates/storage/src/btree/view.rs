@@ -145,6 +145,7 @@ impl View {
     ) -> Result<u64, StorageError> {
         let Some(node) = self.node()? else { return Ok(0) };
         let below = |key, or_equal| lookup::live_below(self.pager(), node, key, or_equal);
+
         let skipped = match lower {
             Bound::Unbounded => 0,
             Bound::Included(key) => below(key, false)?,
@@ -157,9 +158,7 @@ impl View {
         };
         Ok(upto.saturating_sub(skipped))
     }
-}
 
-impl View {
     /// Like `get`, but also caches the nodes with which a removal of `key` might merge.
     pub fn load_for_removal(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
         let Some(mut node) = self.root_node()? else { return Ok(None) };
@@ -167,7 +166,8 @@ impl View {
             let i = node.body.child_for(key);
             let child = self.pager().child(&node, i)?;
             if child.body.len() > 1 && node.body.len() > 1 {
-                self.pager().child(&node, if i + 1 < node.body.len() { i + 1 } else { i - 1 })?;
+                let neighbour = if i + 1 < node.body.len() { i + 1 } else { i - 1 };
+                self.pager().child(&node, neighbour)?;
             }
             node = child;
         }

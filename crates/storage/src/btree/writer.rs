@@ -54,6 +54,7 @@ impl RunWriter {
             store.set_file_pages(space.pages());
             page
         };
+
         self.flush_unless_contiguous(store, page, pages as usize * PAGE_BYTES)?;
         let image = body.encode(level, page, self.checkpoint, &mut self.buf, record);
         let crc = crc32fast::hash(&self.buf[image]);
@@ -97,6 +98,7 @@ impl RunWriter {
         if self.buf.is_empty() {
             return Ok(());
         }
+
         let offset = self.start * PAGE_BYTES as u64;
         store.pager.file.write_at(&[&self.buf], offset)?;
         if self.loose {
@@ -104,6 +106,7 @@ impl RunWriter {
             // tree.
             store.pager.file.write_out(offset, self.buf.len() as u64);
         }
+
         self.writes += 1;
         self.bytes += self.buf.len() as u64;
         self.buf.clear();
