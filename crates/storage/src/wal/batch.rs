@@ -81,6 +81,7 @@ impl BatchWriter {
         let seed = batch_seed(segment_seed, at as usize);
         buffer.clear();
         buffer.resize(HEAD_BYTES, 0);
+
         BatchWriter {
             sequence,
             at,
@@ -124,6 +125,8 @@ impl BatchWriter {
     pub fn put_run(&mut self, kind: Kind, group: GroupId, run: &[Entry]) -> &[EntryLocation] {
         assert!(run.windows(2).all(|w| w[0].index.next() == w[1].index), "a run with a gap");
         assert!(run.windows(2).all(|w| w[0].term == w[1].term), "a run of two terms");
+
+        // The record's head holds the table's checksum, so leave space for it and fill it in last.
         let head_at = self.buffer.len();
         let table_at = head_at + RECORD_HEAD_BYTES;
         self.buffer.resize(table_at, 0);
@@ -133,6 +136,7 @@ impl BatchWriter {
         let data_bytes: usize = run.iter().map(|e| e.data.len()).sum();
         let (head, crc) = record_head(self.seed, kind, group, table.len() + data_bytes, &[table]);
         self.sum.update(&crc.to_le_bytes());
+
         let first_row_at = table_at + RUN_FIXED_BYTES;
         self.slots.clear();
         let first_data_at = self.buffer.len();
@@ -148,10 +152,14 @@ impl BatchWriter {
                 self.gathered_bytes += bytes;
             }
         }
+
         if kind == Kind::AppendTwice {
             self.mirrored_data.reserve(data_bytes);
-            run.iter().for_each(|entry| self.mirrored_data.extend_from_slice(&entry.data));
+            for entry in run {
+                self.mirrored_data.extend_from_slice(&entry.data);
+            }
         }
+
         self.data.push(first_data_at..self.buffer.len());
         self.buffer[head_at..table_at].copy_from_slice(&head);
         &self.slots
@@ -175,11 +183,14 @@ impl BatchWriter {
         assert!(!self.is_empty(), "a batch without records");
         let sum = self.sum.clone().finalize();
         self.put_payload(Kind::Commit, GroupId(0), &sum.to_le_bytes());
+
         let unpadded = self.buffer.len();
         let bytes = (self.bytes() + padding as usize).next_multiple_of(ALIGN);
         self.buffer.resize(bytes - self.gathered_bytes, 0);
+
         let head = marker(HEAD_MAGIC, self.seed, self.number, bytes as u64);
         self.buffer[..HEAD_BYTES].copy_from_slice(&head);
+
         let BatchWriter { buffer, gathered, data, mirrored_data, .. } = self;
         FinishedBatch { buffer, gathered, data, mirrored_data, unpadded, bytes: bytes as u64 }
     }
@@ -277,12 +288,15 @@ impl ValidBatch {
         if found != number {
             return Err(invalid(at, "a batch of WAL records with the wrong sequence number"));
         }
+
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         let smallest = HEAD_BYTES + COMMIT_BYTES;
         if length < smallest || length > bytes.len() - at || !length.is_multiple_of(ALIGN) {
             return Err(invalid(at + 16, "a batch with an invalid length"));
         }
-        let (seed, end) = (batch_seed(segment_seed, at), at + length);
+
+        let seed = batch_seed(segment_seed, at);
+        let end = at + length;
         let mut sum = Hasher::new_with_initial(seed);
         let mut next = at + HEAD_BYTES;
         loop {
@@ -299,6 +313,7 @@ impl ValidBatch {
                 let is_unconfirmed = magic == UNCONFIRMED_MAGIC;
                 return Ok(ValidBatch { at, commit_at: next, seed, end, is_unconfirmed });
             }
+
             sum.update(&raw.crc.to_le_bytes());
             next = raw.end();
         }
@@ -312,6 +327,7 @@ impl ValidBatch {
             if next >= self.commit_at {
                 return None;
             }
+
             let at = next;
             let raw = RawRecord::parse(bytes, at, self.commit_at, self.seed);
             let raw = raw.expect("every record was parsed when the batch was checked");
@@ -359,7 +375,8 @@ impl ValidBatch {
 
 /// Returns `bytes[whole]` without the ranges in `gaps`, which must be in ascending order.
 fn without(bytes: &[u8], whole: Range<usize>, gaps: impl Iterator<Item = Range<usize>>) -> Vec<u8> {
-    let (mut kept, mut from) = (Vec::with_capacity(whole.len().min(1024)), whole.start);
+    let mut kept = Vec::with_capacity(whole.len().min(1024));
+    let mut from = whole.start;
     for gap in gaps {
         kept.extend_from_slice(&bytes[from..gap.start]);
         from = gap.end;

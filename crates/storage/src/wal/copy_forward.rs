@@ -63,11 +63,15 @@ impl Wal {
         if self.live.count(self.live.oldest()).entries == 0 || self.is_oldest_blocked() {
             return false;
         }
+
         // A damaged segment must be removed. Segments are released oldest first, so that requires
         // copying the entries out of all earlier segments too.
-        self.segments.iter().rev().skip(1).any(|segment| segment.is_damaged)
-            || self.segments.len() > SEGMENTS_MIN
-                && self.live.bytes().saturating_mul(SLACK) < self.sizes().taken_bytes
+        if self.segments.iter().rev().skip(1).any(|segment| segment.is_damaged) {
+            return true;
+        }
+
+        self.segments.len() > SEGMENTS_MIN
+            && self.live.bytes().saturating_mul(SLACK) < self.sizes().taken_bytes
     }
 
     /// Returns the next entries to copy from the oldest segment to the end of the WAL, or none if
@@ -76,15 +80,19 @@ impl Wal {
         if !self.wants_copying() {
             return Ok(Vec::new());
         }
+
         let sequence = self.live.oldest();
         let mut job = match self.copying.take() {
             Some(job) if job.sequence == sequence => job,
             _ => self.begin_copying(sequence),
         };
+
         let budget = buggify::limit("wal-copy-step", STEP_BYTES_MAX, 512)
             .min(self.options.segment_bytes as usize / 4);
         let copies = self.take_chunk(&mut job, budget)?;
-        self.copying = Some(job).filter(|job| !job.left.is_empty());
+        if !job.left.is_empty() {
+            self.copying = Some(job);
+        }
         Ok(copies)
     }
 
@@ -113,6 +121,7 @@ impl Wal {
                 let slot = self.groups.get(&group).and_then(|log| log.slot(*index));
                 slot.is_some_and(|slot| self.live.sequence(slot) == job.sequence)
             };
+
             // Entries in `first..=last` may have been trimmed or replaced since copying began.
             // Narrow the range to the first run of consecutive entries that are still in the
             // segment being emptied.
@@ -121,6 +130,7 @@ impl Wal {
                 indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);
             let Some(first) = remaining.next() else { continue };
             let until = remaining.last().unwrap_or(first);
+
             let entries = self.read_intact(group, first, until, left)?;
             if entries.is_empty() {
                 probe("repair/copy-forward-waits-for-entry");
@@ -129,11 +139,15 @@ impl Wal {
                 job.left.clear();
                 break;
             }
+
+            // A read returns its first entry whatever its size. Only the first read of a chunk may
+            // exceed the budget.
             let cost: usize = entries.iter().map(Entry::cost).sum();
             if cost > left && !copies.is_empty() {
                 job.left.push_front((group, first, last));
                 break;
             }
+
             left = left.saturating_sub(cost);
             let next = LogIndex(first.0 + entries.len() as u64);
             if next <= last {

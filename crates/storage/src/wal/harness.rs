@@ -41,11 +41,13 @@ fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
             1 => format!("spare-{number:016x}.tmp"),
             _ => String::from("preparing.tmp"),
         };
+
         let length = usize::from(u16::from_le_bytes([head[2], head[3]])).min(more.len());
         let zeros = usize::from(u16::from_le_bytes([head[4], head[5]]));
         let (bytes, after) = more.split_at(length);
         let mut bytes = bytes.to_vec();
         bytes.resize(length + zeros, 0);
+
         if flags & RECOMPUTE_CHECKSUMS != 0 && head[0].is_multiple_of(3) {
             recompute_checksums(&mut bytes);
         }
@@ -64,15 +66,18 @@ pub(super) fn recompute_checksums(bytes: &mut [u8]) {
     if groups > bytes.len() / 8 || Header::bytes_for(groups) > bytes.len() as u64 {
         return;
     }
+
     let start = Header::bytes_for(groups) as usize;
     let crc = header_checksum(&bytes[..start]);
     bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+
     let segment_seed = Header::decode(&bytes[..start]).seed();
     let mut at = start;
     while bytes.len() - at >= HEAD_BYTES && u32_at(bytes, at) == HEAD_MAGIC {
         let seed = batch_seed(segment_seed, at);
         let crc = head_checksum(seed, &bytes[at..at + HEAD_BYTES]);
         bytes[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
+
         let length = usize::try_from(u64_at(bytes, at + 16)).unwrap_or(usize::MAX);
         if length < HEAD_BYTES || length > bytes.len() - at {
             return;
@@ -88,9 +93,11 @@ fn recompute_record_checksums(bytes: &mut [u8], mut at: usize, seed: u32) {
     while bytes.len() - at >= RECORD_HEAD_BYTES {
         let payload_at = at + RECORD_HEAD_BYTES;
         let end = payload_at.saturating_add(u32_at(bytes, at) as usize);
-        let (Some(kind), true) = (Kind::of_number(bytes[at + 8]), end <= bytes.len()) else {
+        let Some(kind) = Kind::of_number(bytes[at + 8]) else { return };
+        if end > bytes.len() {
             return;
-        };
+        }
+
         let covered = match kind {
             _ if kind.has_entries() => {
                 let Ok(covered) = run_covered_bytes(&bytes[payload_at..end]) else { return };
@@ -104,6 +111,7 @@ fn recompute_record_checksums(bytes: &mut [u8], mut at: usize, seed: u32) {
             }
             _ => end - payload_at,
         };
+
         let parts =
             [&bytes[at..at + 4], &bytes[at + 8..payload_at], &bytes[payload_at..][..covered]];
         let crc = checksum(seed, &parts);
@@ -142,6 +150,7 @@ pub fn fuzz_input(recompute_checksums: bool, files: &[(String, Vec<u8>)]) -> Vec
         else {
             continue;
         };
+
         out.extend([kind, number]);
         out.extend(length.to_le_bytes());
         out.extend(zeros.to_le_bytes());
@@ -167,6 +176,7 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
             file.sync_data().expect("the in-memory disk has space");
         }
     }
+
     let (mut wal, mut logs) = match Wal::open(disk.clone(), dir, OPTIONS) {
         Ok(opened) => opened,
         Err(StorageError::Corrupt { .. } | StorageError::Mismatch { .. }) => {
@@ -178,6 +188,7 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
     for (group, log) in &logs {
         check_group(&wal, *group, log);
     }
+
     let group = logs.keys().next().copied().unwrap_or(GroupId::ROOT);
     let hard = HardState { term: Term(77), vote: NodeId(7), commit: LogIndex(7) };
     let batch = Batch { records: vec![Record::HardState { group, hard }] };
@@ -186,6 +197,7 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
     for _ in 0..8 {
         wal.prepare_spare().expect("a log that opens can be tidied");
     }
+
     drop(wal);
     disk.crash_with(CrashPlan { mode: CrashMode::None, torn: false });
     let (_, again) = Wal::open(disk, dir, OPTIONS).expect("a log that opened opens again");
@@ -199,6 +211,7 @@ fn check_with_damage(disk: Arc<MemDisk>, dir: &Path) {
     let Ok((scan, logs)) = Wal::scan_with_damage(disk, dir, OPTIONS) else { return };
     let damaged = scan.damaged_entries();
     let mut wal = scan.open().expect("a WAL that scans opens");
+
     for (&group, log) in &logs {
         for index in (log.start.0.0..log.last.0).map(|before| LogIndex(before + 1)) {
             let read = wal.read_intact(group, index, index, 0).expect("a healthy disk");
@@ -217,6 +230,7 @@ fn check_group(wal: &Wal, group: GroupId, log: &GroupLog) {
         next = LogIndex(next.0 + some.len() as u64);
         read.extend(some);
     }
+
     // Fuzz inputs are small, so `log.tail`, the cache of recent entries, holds the whole log.
     assert!(read == log.tail, "group {group} reads back differently");
     let runs = read.chunk_by(|a, b| a.term == b.term);

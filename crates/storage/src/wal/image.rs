@@ -73,6 +73,7 @@ impl Image {
             number: header.first_batch,
             first_healed: None,
         };
+
         image.heal(0, &header.encode(), 0);
         if image.is_mirrored {
             image.heal(image.back, &header.encode_mirror(), 0);
@@ -95,16 +96,19 @@ impl Image {
         {
             Ok(batch) => (batch, false),
             Err(invalid) if self.is_mirrored => {
-                (mirror::restore(&mut self.bytes, seed, end, back, number).ok_or(invalid)?, true)
+                let restored = mirror::restore(&mut self.bytes, seed, end, back, number);
+                (restored.ok_or(invalid)?, true)
             }
             Err(invalid) => return Err(invalid),
         };
         if was_restored {
             self.first_healed.get_or_insert(number);
         }
+
         let rescued =
             if self.is_mirrored { self.reconcile_with_mirror(batch)? } else { Vec::new() };
-        (self.end, self.number) = (batch.end, number + 1);
+        self.end = batch.end;
+        self.number = number + 1;
         let damaged = batch.damaged_entries(&self.bytes, self.sequence);
         Ok(Found { batch, back, damaged, rescued, was_restored })
     }
@@ -145,7 +149,9 @@ impl Image {
 
     /// Goes back to before `found`, which must be the batch that `next_batch` returned last.
     pub fn rewind(&mut self, found: &Found) {
-        (self.end, self.back, self.number) = (found.batch.at, found.back, self.number - 1);
+        self.end = found.batch.at;
+        self.back = found.back;
+        self.number -= 1;
     }
 
     /// Searches the bytes after the batches returned so far for evidence that batch `number`, or a
@@ -162,6 +168,8 @@ impl Image {
         let ValidBatch { at, end, .. } = found.batch;
         let seed = batch_seed(self.seed, at);
         let head = marker(UNCONFIRMED_MAGIC, seed, self.number - 1, (end - at) as u64);
+
+        // The mirror begins with a copy of the batch's head.
         for at in [at, self.back] {
             self.bytes[at..at + HEAD_BYTES].copy_from_slice(&head);
         }
@@ -174,7 +182,7 @@ impl Image {
     pub fn erase_tail(&mut self, keep_trace: bool) {
         let unused = &mut self.bytes[self.end..self.back];
         unused.fill(0);
-        if let Some(head) = unused.get_mut(..HEAD_BYTES).filter(|_| keep_trace) {
+        if keep_trace && let Some(head) = unused.get_mut(..HEAD_BYTES) {
             head.copy_from_slice(&confirmation(self.seed, self.end, self.number));
         }
     }

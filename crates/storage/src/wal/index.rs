@@ -170,6 +170,7 @@ impl GroupIndex {
         if index <= self.base || index > self.last() {
             return None;
         }
+
         let run = self.terms.partition_point(|(first, _)| *first <= index);
         Some(self.terms[run - 1].1)
     }
@@ -208,6 +209,7 @@ impl GroupIndex {
                  existing entries)",
             );
         }
+
         if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
             self.terms.push_back((first, term));
         }
@@ -230,6 +232,7 @@ impl GroupIndex {
         if index <= self.start.0 || index > self.last() {
             return Err("a WAL record that relocates an entry that is not in the Raft log");
         }
+
         live.add(slot);
         let old = if index <= self.base {
             self.copied.insert(index, (term, slot)).map(|(_, old)| old)
@@ -251,11 +254,14 @@ impl GroupIndex {
         if from <= self.start.0 || from > self.last() {
             return Err("a truncation outside the Raft log");
         }
+
         let left = from.0.saturating_sub(self.base.0 + 1) as usize;
         live.remove(self.slots.drain(left..));
         while self.terms.back().is_some_and(|(first, _)| *first >= from) {
             self.terms.pop_back();
         }
+
+        // During replay, the truncation may reach entries that are known only from their copies.
         live.remove(self.copied.split_off(&from).into_values().map(|(_, slot)| slot));
         self.base = self.base.min(from.prev());
         Ok(())
@@ -277,6 +283,7 @@ impl GroupIndex {
                  last compacted entry",
             );
         }
+
         let needed = self.copied.split_off(&index.next());
         let gone = std::mem::replace(&mut self.copied, needed);
         live.remove(gone.into_values().map(|(_, slot)| slot));
@@ -284,8 +291,10 @@ impl GroupIndex {
             live.remove(self.slots.drain(..(index.0 - self.base.0) as usize));
             self.base = index;
         }
+
         self.start = (index, term);
         self.trim_terms();
+
         if self.slots.is_empty() {
             // Free the buffers, since an empty log usually belongs to a quiesced group.
             (self.slots, self.terms) = Default::default();
@@ -321,6 +330,7 @@ impl GroupIndex {
         if expected != self.base {
             return Err(expected.next());
         }
+
         for (index, (term, slot)) in std::mem::take(&mut self.copied).into_iter().rev() {
             self.slots.push_front(slot);
             match self.terms.front_mut() {
@@ -338,6 +348,7 @@ impl GroupIndex {
             self.terms.clear();
             return;
         }
+
         let first = self.base.next();
         while self.terms.get(1).is_some_and(|(next, _)| *next <= first) {
             self.terms.pop_front();

@@ -53,17 +53,19 @@ pub(super) fn restore(
     if (magic, found) != (MIRROR_MAGIC, number) || !fits {
         return None;
     }
+
     let (front, mirrors) = bytes.split_at_mut(start);
     let metadata = &mirrors[..trailer_at - start];
     let end = at.checked_add(usize::try_from(u64_at(metadata, 16)).ok()?)?;
+
+    // Keep the original bytes, because the mirror may turn out to be damaged too.
     let before = front.get(at..end)?.to_vec();
     let restored = scatter(metadata, &mut front[at..end])
         .and_then(|()| ValidBatch::check(front, segment_seed, at, number).ok());
     if restored.is_none() {
         probe("recovery/wal-mirror-rejected");
         front[at..end].copy_from_slice(&before);
-    }
-    if restored.is_some() {
+    } else {
         probe("recovery/wal-mirror-used");
     }
     restored
@@ -79,12 +81,14 @@ fn scatter(metadata: &[u8], batch: &mut [u8]) -> Option<()> {
         let (payload_bytes, kind) = (u32_at(head, 0) as usize, Kind::of_number(head[8])?);
         let covered =
             if kind.has_entries() { run_covered_bytes(rest).ok()? } else { payload_bytes };
+
         let mirrored = RECORD_HEAD_BYTES + covered;
         let record = metadata[from..].get(..mirrored)?;
         batch.get_mut(to..)?.get_mut(..mirrored)?.copy_from_slice(record);
         if kind == Kind::Commit {
             return Some(());
         }
+
         from += mirrored;
         to = to.checked_add(RECORD_HEAD_BYTES)?.checked_add(payload_bytes)?;
     }

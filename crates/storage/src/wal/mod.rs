@@ -398,6 +398,7 @@ impl Wal {
         let names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
         let newest = names.iter().filter_map(|name| segment::sequence_of_name(name)).max();
         let Some(sequence) = newest else { return Ok(None) };
+
         let path = dir.join(segment::segment_name(sequence));
         let file = disk.open(&path, OpenMode::Read)?;
         Ok(Some(segment::Header::read(&*file, &path, sequence)?.identity))

@@ -33,13 +33,16 @@ impl Wal {
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
         let Some(index) = self.groups.get(&group) else { return Ok(Vec::new()) };
+
         let mut entries = Vec::new();
-        let (mut next, mut left) = (from, bytes_max);
+        let mut next = from;
+        let mut left = bytes_max;
         while next <= to_inclusive && index.slot(next).is_some() {
             let span = self.span(index, next, to_inclusive, left, entries.is_empty());
             if span.is_empty() {
                 break;
             }
+
             let cost: usize = span.iter().map(|slot| slot.cost()).sum();
             left = left.saturating_sub(cost);
             self.read_span(index, next, &span, &mut entries)?;
@@ -77,6 +80,7 @@ impl Wal {
                     break;
                 }
             }
+
             left = left.saturating_sub(slot.cost());
             span.push(slot);
             next = next.next();
@@ -100,13 +104,15 @@ impl Wal {
                 // entries one by one to avoid the gaps.
                 Err(error) if is_medium_error(&error) && span.len() > 1 => {
                     probe("repair/wal-read-avoids-bad-sector");
-                    let mut each = (from.0..).map(LogIndex).zip(span);
-                    return each
-                        .try_for_each(|(at, it)| self.read_span(index, at, &[*it], entries));
+                    for (at, slot) in (from.0..).map(LogIndex).zip(span) {
+                        self.read_span(index, at, &[*slot], entries)?;
+                    }
+                    return Ok(());
                 }
                 read => read?,
             }
         }
+
         let bytes = Bytes::from(bytes);
         for (at, slot) in span.iter().enumerate() {
             let start = (slot.offset() - first.offset()) as usize;
@@ -116,6 +122,7 @@ impl Wal {
                 let expected = format!("an entry with checksum {:08x}", slot.crc);
                 return Err(damage(&segment.path, slot.offset(), expected, format!("{crc:08x}")));
             }
+
             let position = LogIndex(from.0 + at as u64);
             let term = index.term(position).expect("a log knows the term of its every entry");
             entries.push(Entry { term, index: position, kind: slot.kind(), data });
@@ -128,14 +135,19 @@ impl Wal {
     pub(super) fn group_log(&self, group: GroupId) -> Result<GroupLog, StorageError> {
         let index = &self.groups[&group];
         let (start, last) = (index.start(), index.last());
-        let (mut first, mut left) = (last.next(), LOG_CACHE_BYTES_MAX);
+
+        let mut first = last.next();
+        let mut left = LOG_CACHE_BYTES_MAX;
         while let Some(slot) = index.slot(first.prev()) {
             let is_damaged =
                 self.damaged.get(&(group, first.prev())).is_some_and(|it| it.0 == slot);
-            let Some(rest) = left.checked_sub(slot.cost()).filter(|_| !is_damaged) else { break };
-            left = rest;
+            if is_damaged || slot.cost() > left {
+                break;
+            }
+            left -= slot.cost();
             first = first.prev();
         }
+
         let tail = match self.read(group, first, last, usize::MAX) {
             // Recovery reads an unreadable sector as zeros, so it finds no damage if the entry's
             // data in that sector was all zeros. Cache no entries then. The damage is reported when
@@ -143,6 +155,7 @@ impl Wal {
             Err(error) if is_medium_error(&error) => Vec::new(),
             tail => tail?,
         };
+
         let is_whole = tail.is_empty() || tail.len() as u64 == last.next().0 - first.0;
         assert!(is_whole, "the tail of group {group} is incomplete");
         Ok(GroupLog { hard: index.hard, start, last, terms: index.terms(), tail })

@@ -108,6 +108,7 @@ pub(super) fn record_head(
     head[0..4].copy_from_slice(&length.to_le_bytes());
     head[8] = kind.number();
     head[9..17].copy_from_slice(&group.0.to_le_bytes());
+
     let mut hasher = Hasher::new_with_initial(seed);
     hasher.update(&head[0..4]);
     hasher.update(&head[8..17]);
@@ -131,6 +132,7 @@ pub(super) fn put_run_table<'a>(
     out.extend_from_slice(&first.0.to_le_bytes());
     out.extend_from_slice(&term.0.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
+
     for (kind, data) in rows {
         assert!(data.len() <= ENTRY_DATA_BYTES_MAX, "an entry of {} bytes", data.len());
         out.push(kind.number());
@@ -168,9 +170,11 @@ impl<'a> RawRecord<'a> {
         if length > end - payload_at {
             return Err("a record longer than its batch");
         }
+
         let kind = Kind::of_number(bytes[at + 8]).ok_or("a record of unknown kind")?;
         let group = GroupId(u64_at(bytes, at + 9));
         let payload = &bytes[payload_at..payload_at + length];
+
         let covered = if kind.has_entries() { run_covered_bytes(payload)? } else { payload.len() };
         let head = [&bytes[at..at + 4], &bytes[at + 8..payload_at], &payload[..covered]];
         if checksum(seed, &head) != crc {
@@ -219,6 +223,7 @@ impl<'a> DecodedRecord<'a> {
         let words = |count: usize| {
             if payload.len() == count * 8 { Ok(()) } else { Err("a record of the wrong length") }
         };
+
         Ok(match raw.kind {
             Kind::HardState => {
                 words(3)?;
@@ -298,12 +303,15 @@ impl<'a> Run<'a> {
             data: &raw.payload[covered..],
             data_at: raw.payload_at + covered,
         };
+
         if run.first == LogIndex::ZERO || rows.is_empty() {
             return Err("an empty entry list");
         }
         if run.first.0.saturating_add(rows.len() as u64) > INDEX_MAX {
             return Err("a WAL record whose Raft log entries exceed the maximum log index");
         }
+
+        // The entries' lengths must add up to the data, because `slots` relies on them.
         let mut left = run.data.len();
         for row in rows {
             let bytes = u32_at(row, 1) as usize;

@@ -108,11 +108,13 @@ impl Scan {
         }
         // A killed process may have left directory entries that exist only in the page cache.
         wal.disk.sync_dir(&wal.dir)?;
+
         let segment = wal.segments.pop_back().expect("a log has at least one segment");
         if let Some(number) = reseal {
             probe("recovery/wal-seal-rewritten");
             write_seal(wal.current_mut(), number)?;
         }
+
         image.erase_tail(keeps_trace);
         let copy = replace_with_copy(&*wal.disk, &wal.dir, &header, &image.bytes, &mut wal.spares)?;
         wal.segments.push_back(Segment { end: segment.end, back: segment.back, ..copy });
@@ -129,6 +131,7 @@ pub(super) fn scan(
     let Replay { identity, groups, live, mut segments, next_batch, reseal, .. } = replay;
     let Replay { damaged, healed, keeps_trace, .. } = replay;
     segments.push_back(segment);
+
     let wal = Wal {
         disk,
         dir: dir.to_owned(),
@@ -152,6 +155,7 @@ pub(super) fn scan(
         appended_bytes: 0,
         buffer: Vec::new(),
     };
+
     let ids: Vec<GroupId> = wal.groups.keys().copied().collect();
     let logs = ids.into_iter().map(|id| Ok((id, wal.group_log(id)?)));
     let logs = logs.collect::<Result<BTreeMap<_, _>, StorageError>>()?;
@@ -171,11 +175,13 @@ fn read(
     let Some(newest) = sequences.last().copied() else {
         return Err(damage(dir, 0, "a WAL segment", "none"));
     };
+
     let mut tail = Loaded::read(disk, dir, newest)?;
     let keeps_trace = tail.classify_tail()?;
     let oldest = tail.oldest_needed()?;
     let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
     check_none_missing(dir, oldest, needed)?;
+
     let mut spares = SpareSegments::discover(disk, dir, &names, options)?;
     for sequence in unneeded {
         probe("recovery/wal-obsolete-segment-released");
@@ -266,21 +272,28 @@ impl Loaded {
         // `Segment::open` has checked that it equals the file's length.
         let mut bytes = vec![0; segment.length as usize];
         let unreadable = Source::Cache.read_around_errors(&*segment.file, &mut bytes, 0)?;
-        let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
-        let mut invalid = None;
-        while invalid.is_none() && !batches.last().is_some_and(|it| it.batch.is_seal(&image.bytes))
-        {
-            match image.next_batch() {
-                Ok(found) => batches.push(found),
-                Err(why) => invalid = Some(why),
+
+        let mut image = Image::new(&header, bytes);
+        let mut batches = Vec::new();
+        let invalid = loop {
+            let found = match image.next_batch() {
+                Ok(found) => found,
+                Err(why) => break Some(why),
+            };
+            let is_seal = found.batch.is_seal(&image.bytes);
+            batches.push(found);
+            if is_seal {
+                break None;
             }
-        }
+        };
+
         if may_hide_batch(&unreadable, &image, segment.seed, invalid.is_none()) {
             probe("recovery/wal-unreadable-batch-refused");
             let expected =
                 "a readable batch of WAL records, or a readable backup of the batch's metadata";
             return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
         }
+
         (segment.end, segment.back) = (image.end as u64, image.back as u64);
         segment.is_damaged = !unreadable.is_empty() || image.first_healed.is_some();
         Ok(Loaded { segment, header, image, batches, invalid })
@@ -296,6 +309,7 @@ impl Loaded {
     /// (`Image::erase_tail`). That is so if the batch has a large entry (see `torn`), or if it has
     /// damaged entries and the only proof is the remains of a later, torn batch.
     fn classify_tail(&mut self) -> Result<bool, StorageError> {
+        // A seal is written only after the next segment exists.
         let Some(invalid) = self.invalid else {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
             return Err(missing_segment(dir, self.segment.sequence + 1));
@@ -304,6 +318,9 @@ impl Loaded {
             let expected = "enough space in the WAL segment for its end-of-segment record";
             return Err(self.damaged(self.image.end, expected, "none"));
         }
+
+        // A batch is begun only after the one before it was synced. If one was begun after the
+        // invalid batch, that batch is damaged and not torn.
         let image = &mut self.image;
         if let Some(later) = image.find_begun(image.number + 1) {
             probe("recovery/wal-hole-refused");
@@ -313,14 +330,17 @@ impl Loaded {
             );
             return Err(self.damaged(invalid.offset, expected, invalid.what));
         }
-        let is_open = |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
-        let Some(last) = self.batches.last_mut().filter(is_open) else {
+
+        let is_undecided =
+            |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
+        let Some(last) = self.batches.last_mut().filter(is_undecided) else {
             let largest =
                 |last: &Found| last.batch.entry_bytes_max(&image.bytes, self.header.sequence);
-            return Ok(
-                image.is_mirrored && self.batches.last().map(largest).is_some_and(torn::is_large)
-            );
+            let has_large_entry = || self.batches.last().map(largest).is_some_and(torn::is_large);
+            return Ok(image.is_mirrored && has_large_entry());
         };
+
+        // The last batch has damaged entries. Look for proof that it was written in full.
         if image.find_begun(image.number).is_some() {
             probe("recovery/wal-last-batch-proven-synced");
             return Ok(true);
@@ -333,6 +353,7 @@ impl Loaded {
             self.segment.end = image.end as u64;
             return Ok(self.batches.last().is_some_and(|it| !it.damaged.is_empty()));
         }
+
         if !torn::was_written_in_full(&image.bytes, last) {
             probe("recovery/wal-last-batch-unconfirmed");
             image.mark_unconfirmed(last);
@@ -381,22 +402,25 @@ impl Loaded {
 /// Returns whether the `unreadable` sectors, which `image` shows as zeros, could make a synced batch
 /// look as if it had never been written. All valid batches of `image` must have been walked.
 fn may_hide_batch(unreadable: &[Range<u64>], image: &Image, seed: u32, is_sealed: bool) -> bool {
+    if is_sealed || unreadable.is_empty() {
+        return false;
+    }
+
     let within = |start: usize, end: usize| {
         unreadable.iter().filter(move |range| range.start < end as u64 && range.end > start as u64)
     };
     let hits = |start, end| within(start, end).next().is_some();
     let &Image { end, back, .. } = image;
-    if is_sealed || unreadable.is_empty() {
-        return false;
-    }
     let is_begun = tail::measure(&image.bytes[..back], seed, end) > 0;
     if !image.is_mirrored {
         return is_begun || hits(0, end + HEAD_BYTES);
     }
+
     // One block never holds both copies of a batch's metadata, but a larger error can reach both.
     let mut blocks = within(end, back).map(|range| range.start / BLOCK_BYTES as u64);
     let is_wide = blocks.next().is_some_and(|first| blocks.any(|block| block != first));
-    hits(end, end + HEAD_BYTES) && hits(back - HEAD_BYTES, back) || is_begun && is_wide
+    let hits_both_markers = hits(end, end + HEAD_BYTES) && hits(back - HEAD_BYTES, back);
+    hits_both_markers || (is_begun && is_wide)
 }
 
 /// Replaces the newest segment with a newly written and synced copy of `bytes`. A crash leaves
@@ -421,6 +445,7 @@ fn replace_with_copy(
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
+
     // Write the unused part too, because the file may be a reused spare. If an earlier recovery was
     // interrupted while it copied this same segment into that file, batches left over from that
     // copy would look valid.
@@ -469,6 +494,7 @@ impl Replay {
     /// Replays `loaded`, which is any segment but the newest. `tail` is the newest segment.
     fn replay_older(&mut self, mut loaded: Loaded, tail: &Loaded) -> Result<(), StorageError> {
         self.replay(&loaded)?;
+
         let (seal_at, seal_back) = match (loaded.invalid, loaded.batches.last()) {
             (None, Some(seal)) => (seal.batch.at as u64, seal.back as u64),
             _ if self.rotation_was_interrupted(&loaded, tail) => {
@@ -484,6 +510,7 @@ impl Replay {
             }
         };
         self.previous_end = Some(seal_at);
+
         // Decide whether this segment's final batch (the seal) is known to be durable. It is synced
         // before anything is appended to the next segment, so any batch in a later segment proves
         // that it is. Otherwise the previous process may have left the seal only in the page cache,
@@ -494,6 +521,7 @@ impl Replay {
             (loaded.segment.end, loaded.segment.back) = (seal_at, seal_back);
             self.reseal = Some(self.next_batch - 1);
         }
+
         if loaded.image.first_healed.is_some_and(|number| Some(number) != self.reseal) {
             probe("recovery/wal-older-metadata-damaged");
             self.healed.push(loaded.segment.path.clone());
@@ -517,12 +545,14 @@ impl Replay {
     /// Replays the newest segment, and checks that every entry has been found.
     fn newest(&mut self, tail: &Loaded) -> Result<(), StorageError> {
         self.replay(tail)?;
+
         // A crash can leave one of the two copies of the last batch's metadata invalid. So report
         // the segment as damaged only if an earlier batch or the header is affected.
         if tail.image.first_healed.is_some_and(|number| number + 1 < self.next_batch) {
             probe("recovery/wal-newest-metadata-damaged");
             self.healed.push(tail.segment.path.clone());
         }
+
         for (group, index) in &mut self.groups {
             if let Err(missing) = index.finish() {
                 let expected = format!("log entry {missing} of Raft group {group}");
@@ -538,12 +568,14 @@ impl Replay {
     fn apply_header(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
         let header = &loaded.header;
         check_identity(&loaded.segment.path, &header.identity, &self.identity)?;
+
         let Some(previous_end) = self.previous_end else {
             self.next_batch = header.first_batch;
             let known = |row: &GroupBounds| (row.group, GroupIndex::of_bounds(row));
             self.groups = header.groups.iter().map(known).collect();
             return Ok(());
         };
+
         let computed = self.groups.iter().map(|(id, index)| index.bounds(*id));
         let same = computed.eq(header.groups.iter().copied())
             && header.first_batch == self.next_batch
@@ -561,6 +593,7 @@ impl Replay {
     /// Replays a segment's header and batches.
     fn replay(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
         self.apply_header(loaded)?;
+
         let sequence = loaded.segment.sequence;
         for found in &loaded.batches {
             for (offset, record) in found.batch.records(&loaded.image.bytes) {
@@ -573,6 +606,7 @@ impl Replay {
                         "a record with another number or in the wrong place",
                     ));
                 }
+
                 self.record(sequence, found, record).map_err(|what| {
                     loaded.damaged(offset, "a record that continues the log", what)
                 })?;
@@ -589,7 +623,9 @@ impl Replay {
         record: DecodedRecord<'_>,
     ) -> Result<(), &'static str> {
         const UNKNOWN: &str = "a record of an unknown Raft group";
-        let (live, was_synced) = (&mut self.live, !found.batch.is_unconfirmed);
+        let live = &mut self.live;
+        let was_synced = !found.batch.is_unconfirmed;
+
         match record {
             DecodedRecord::HardState { group, hard } => {
                 self.groups.entry(group).or_default().hard = hard;

@@ -84,6 +84,7 @@ impl SpareSegments {
             reserved: None,
             is_over_quota: false,
         };
+
         for name in names {
             let path = dir.join(name);
             if name == PREPARING {
@@ -119,6 +120,7 @@ impl SpareSegments {
         if self.released.is_empty() && self.leftovers.is_empty() {
             return Ok(false);
         }
+
         self.discard(disk)?;
         let mut renamed = Vec::new();
         for (path, length) in std::mem::take(&mut self.released) {
@@ -135,6 +137,7 @@ impl SpareSegments {
                 disk.unlink(&path)?;
             }
         }
+
         // A recycled file's rename must be durable before the file is overwritten. Otherwise a
         // crash could leave a new segment's data under an old segment's name.
         disk.sync_dir(&self.dir)?;
@@ -159,9 +162,11 @@ impl SpareSegments {
         let is_usable = |file: &dyn File| {
             file.link() == Link::Intact && file.shared_ranges(0..length).is_empty()
         };
+
         if self.preparing.as_ref().is_some_and(|(file, _)| !is_usable(&**file)) {
             self.abandon(disk)?;
         }
+
         while let Some(path) = self.ready.last()
             && !(disk.exists(path)? && is_usable(&*disk.open(path, OpenMode::Read)?))
         {
@@ -181,6 +186,7 @@ impl SpareSegments {
         let file = disk
             .open(path, OpenMode::CreateNew)
             .and_then(|file| file.allocate(length).map(|()| file));
+
         let is_full = file.as_ref().is_err_and(StorageError::is_no_space);
         self.is_over_quota = is_full && seems_to_fit;
         if is_full && disk.exists(path)? {
@@ -211,12 +217,15 @@ impl SpareSegments {
         if let Some(reserved) = self.reserved.take() {
             return Ok(reserved);
         }
+
         self.recycle(disk)?;
-        let is_best = length == self.options.segment_bytes && self.ready.is_empty();
-        match self.preparing.take_if(|_| is_best) {
-            Some((file, _)) => Ok((self.dir.join(PREPARING), file)),
-            None => self.spare_or_new(disk, length),
+        if length == self.options.segment_bytes
+            && self.ready.is_empty()
+            && let Some((file, _)) = self.preparing.take()
+        {
+            return Ok((self.dir.join(PREPARING), file));
         }
+        self.spare_or_new(disk, length)
     }
 
     /// Reserves disk space for a next segment of `length` bytes, so that the next call of `take`
@@ -227,13 +236,17 @@ impl SpareSegments {
         if length == self.options.segment_bytes && self.bytes() > 0 {
             return Ok(true);
         }
+
         // Check the free space first. A fallocate that fails keeps the blocks that it got, so the
         // disk would be full until the file is removed.
-        let free = disk.free_bytes(&self.dir).ok();
-        let free = free.filter(|_| !buggify::sometimes("wal-free-unknown", 4)).unwrap_or(u64::MAX);
+        let free = match disk.free_bytes(&self.dir) {
+            Ok(free) if !buggify::sometimes("wal-free-unknown", 4) => free,
+            _ => u64::MAX,
+        };
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
         }
+
         if free < length || self.is_over_quota {
             // The spare files do not have the length that this segment needs, and the disk has too
             // little space for a new file. Delete the spares to free space.
@@ -294,6 +307,7 @@ impl SpareSegments {
         if let Some(reserved) = self.reserved.take() {
             return Ok(reserved);
         }
+
         // Delete unusable spare files first. Otherwise each failed startup would leave another one
         // behind.
         self.drop_unusable(disk)?;
@@ -303,6 +317,7 @@ impl SpareSegments {
             let file = disk.open(&path, OpenMode::ReadWrite)?;
             return Ok((path, file));
         }
+
         if self.is_over_quota || disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
             // No spare file has the required length, and the disk has too little space for a new
             // file. Delete the spares to free space.
@@ -332,12 +347,14 @@ impl SpareSegments {
             self.preparing = Some((self.allocate(disk, &path, length)?, 0));
             return Ok(true);
         };
+
         let filled = filled + fill(&*file, filled, length)?;
         file.sync_data()?;
         if filled < length {
             self.preparing = Some((file, filled));
             return Ok(true);
         }
+
         let spare = self.dir.join(spare_name(self.next_number));
         self.next_number += 1;
         disk.rename(&path, &spare)?;
@@ -387,12 +404,14 @@ impl Wal {
     /// segment in use was touched, and the current segment's space is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
+
         if self.guarded(Wal::recycle_released)?
-            || self.unsynced.is_none() && self.guarded(Wal::replace_current)?
+            || (self.unsynced.is_none() && self.guarded(Wal::replace_current)?)
             || self.guarded(Wal::write_maintenance)?
         {
             return Ok(true);
         }
+
         if !self.spares.wants_more() {
             return Ok(false);
         }
@@ -420,6 +439,7 @@ impl Wal {
                 self.spares.release(gone.path, gone.length);
             }
         }
+
         let is_live = |(group, index): &(_, _), (at, _): &mut (_, bool)| {
             self.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at))
         };
@@ -439,6 +459,7 @@ impl Wal {
         if !due || self.unsynced.is_some() {
             return Ok(false);
         }
+
         let is_written = self.write_copies_if_space()?;
         self.try_sync()?;
         Ok(is_written)

@@ -53,8 +53,8 @@ impl Wal {
         let describe = |(&(group, index), &(at, was_synced)): (&_, &(EntryLocation, bool))| {
             let log = self.groups.get(&group).filter(|log| log.slot(index) == Some(at))?;
             let path = self.segment(self.live.sequence(at)).path.clone();
-            let (term, offset) = (log.term(index)?, at.offset());
-            Some(DamagedEntry { group, index, term, was_synced, path, offset })
+            let term = log.term(index)?;
+            Some(DamagedEntry { group, index, term, was_synced, path, offset: at.offset() })
         };
         self.damaged.iter().filter_map(describe).collect()
     }
@@ -80,10 +80,7 @@ impl Wal {
     /// If new damage was found since the last call, returns all entries that are known to be
     /// damaged. Otherwise returns an empty list.
     pub fn take_new_damage(&mut self) -> Vec<DamagedEntry> {
-        match std::mem::take(&mut self.has_new_damage) {
-            true => self.damaged_entries(),
-            false => Vec::new(),
-        }
+        if std::mem::take(&mut self.has_new_damage) { self.damaged_entries() } else { Vec::new() }
     }
 
     /// Like `read`, but stops before the first damaged entry instead of failing. The damage is
@@ -98,7 +95,11 @@ impl Wal {
         if let Some(entries) = unless_damaged(self.read(group, from, to_inclusive, bytes_max))? {
             return Ok(entries);
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+
+        // Some entry is damaged, so read them one by one. Go on past the first damaged one, to
+        // record the others too.
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let mut is_contiguous = true;
         for index in (from.0..=to_inclusive.0).map(LogIndex) {
             let Some(at) = self.groups[&group].slot(index) else { break };
@@ -106,6 +107,7 @@ impl Wal {
             if bytes > bytes_max && index > from {
                 break;
             }
+
             match unless_damaged(self.read(group, index, index, 0))? {
                 Some(entry) if is_contiguous => entries.extend(entry),
                 Some(_) => {}
@@ -164,13 +166,17 @@ impl Wal {
                         == (entry.kind, entry.data.len(), crc32fast::hash(&entry.data))
                 })
         });
+
         let replaced: Vec<_> = entries.iter().map(|entry| (entry.index, entry.term)).collect();
         let copies = [Copies { group, entries }];
         if replaced.is_empty() || !self.write_now(Write { copies: &copies, ..Write::default() })? {
             probe("repair/entry-copy-not-written");
             return Ok(Vec::new());
         }
-        replaced.iter().for_each(|(index, _)| _ = self.damaged.remove(&(group, *index)));
+
+        for (index, _) in &replaced {
+            self.damaged.remove(&(group, *index));
+        }
         Ok(replaced)
     }
 
@@ -191,6 +197,7 @@ impl Wal {
                 probe("repair/wal-write-lacks-space");
                 return Ok(false);
             }
+
             wal.append(write)?;
             wal.try_sync().map(|()| true)
         })
@@ -235,11 +242,13 @@ impl Wal {
         if !current.is_damaged && current.format == self.format {
             return Ok(false);
         }
+
         // Do not make the new segment larger than the one that it replaces. This matters for a new
         // member, whose first segment is smaller than the configured size.
         let segment_bytes = current.length.min(self.options.segment_bytes);
         let options = super::WalOptions { segment_bytes, ..self.options };
         let length = segment_length(options, self.format, self.groups.len(), Need::default());
+
         self.try_sync()?;
         if !self.reserve_rotation(length)? {
             probe("repair/segment-replacement-lacks-space");

@@ -60,33 +60,37 @@ impl Wal {
             if scrub.state.is_some() {
                 probe("scrub/released-segment-skipped");
             }
-            (scrub.sequence, scrub.state) = (self.live.oldest(), None);
+            scrub.sequence = self.live.oldest();
+            scrub.state = None;
         }
+
         let mut step = WalScrubStep::default();
-        if scrub.sequence > *scrub.last.get_or_insert(self.live.newest()) {
+        let last = *scrub.last.get_or_insert(self.live.newest());
+        if scrub.sequence > last {
             step.is_done = self.segments.iter().all(|segment| segment.file.link() == Link::Intact);
             if !step.is_done {
                 probe("scrub/waits-for-deleted-segment");
             }
             return Ok(step);
         }
+
         let segment = self.segment(scrub.sequence);
         let State { unused, phase } = scrub.state.take().unwrap_or_else(|| State {
             unused: (segment.end as usize, segment.back as usize),
             phase: Phase::Reading { bytes: vec![0; segment.length as usize], at: 0 },
         });
+
         let mut is_damaged = false;
         let next = match phase {
             Phase::Reading { mut bytes, at } if at < bytes.len() => {
+                // Skip the unused middle of the segment, and go on at the start of a sector.
                 let at =
                     if at >= unused.0 { at.max(unused.1 - unused.1 % SECTOR_BYTES) } else { at };
                 let end = (at + budget.max(1).next_multiple_of(SECTOR_BYTES)).min(bytes.len());
                 step.bytes = (end - at) as u64;
-                match Source::Device.read_around_errors(
-                    &*segment.file,
-                    &mut bytes[at..end],
-                    at as u64,
-                ) {
+
+                let part = &mut bytes[at..end];
+                match Source::Device.read_around_errors(&*segment.file, part, at as u64) {
                     Err(error) if is_medium_error(&error) => {
                         probe("scrub/segment-unreadable");
                         is_damaged = true;
@@ -121,6 +125,7 @@ impl Wal {
                         Err(_) => is_valid = false,
                     }
                 }
+
                 if !is_valid {
                     probe("scrub/batch-unreadable");
                 }
@@ -128,6 +133,7 @@ impl Wal {
                 (is_valid && image.end < unused.0).then_some(Phase::Checking(image))
             }
         };
+
         // Copying a retired segment forward reads every entry that is still needed, so it finds any
         // damaged entries that this pass could not reach.
         if is_damaged && !self.segment(scrub.sequence).is_damaged {
@@ -135,8 +141,11 @@ impl Wal {
             self.retire(scrub.sequence);
             step.retired = Some(self.segment(scrub.sequence).path.clone());
         }
+
         scrub.state = next.map(|phase| State { unused, phase });
-        scrub.sequence += u64::from(scrub.state.is_none());
+        if scrub.state.is_none() {
+            scrub.sequence += 1;
+        }
         Ok(step)
     }
 
@@ -148,6 +157,7 @@ impl Wal {
         if found.damaged.is_empty() && found.rescued.is_empty() {
             return false;
         }
+
         let mut is_cached = false;
         for (_, record) in found.batch.records(&image.bytes) {
             let (DecodedRecord::Append { group, run } | DecodedRecord::Copied { group, run }) =
@@ -167,6 +177,7 @@ impl Wal {
                 }
             }
         }
+
         if is_cached {
             probe("scrub/entry-intact-in-cache");
         }

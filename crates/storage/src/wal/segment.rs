@@ -101,10 +101,12 @@ impl Header {
     /// Returns the offset at which the segment's usable space ends. That is where the second copy
     /// of the header begins, or the end of the file if the format has no such copy.
     pub fn back(&self) -> u64 {
-        match self.is_mirrored() {
-            true => self.length - self.length % 8 - 8 - self.bytes(),
-            false => self.length,
+        if !self.is_mirrored() {
+            return self.length;
         }
+
+        // The copy is followed by its length, in the last aligned 8 bytes of the file.
+        self.length - self.length % 8 - 8 - self.bytes()
     }
 
     /// Encodes the second copy of the header, which is stored at the offset that `back` returns.
@@ -127,6 +129,7 @@ impl Header {
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&self.format.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
+
         let mut put = |word: u64| out.extend_from_slice(&word.to_le_bytes());
         put(id.cluster.0);
         put(id.node.0);
@@ -137,6 +140,7 @@ impl Header {
         put(self.previous_end);
         put(self.first_batch);
         put(self.groups.len() as u64);
+
         for row in &self.groups {
             put(row.group.0);
             put(row.hard.term.0);
@@ -146,6 +150,7 @@ impl Header {
             put(row.start.1.0);
             put(row.last.0);
         }
+
         assert!(out.len() as u64 == self.bytes(), "the header's size is a sum of its parts");
         let crc = header_checksum(&out);
         out[12..16].copy_from_slice(&crc.to_le_bytes());
@@ -158,7 +163,8 @@ impl Header {
     pub fn read(file: &dyn File, path: &Path, sequence: u64) -> Result<Header, StorageError> {
         let length = file.len()?;
         let mirror = || {
-            let (mut bytes, end) = ([0; 8], (length - length % 8).checked_sub(8)?);
+            let end = (length - length % 8).checked_sub(8)?;
+            let mut bytes = [0; 8];
             Source::Cache.read_twice(file, &mut bytes, end).ok()?;
             let at = end.checked_sub(u64::from_le_bytes(bytes))?;
             let header = Header::read_at(file, path, sequence, at, length).ok()?;
@@ -183,6 +189,7 @@ impl Header {
         if &bytes[..8] != MAGIC {
             return Err(damage(path, 0, "the magic number of a WAL segment", "invalid data"));
         }
+
         let rows = u64_at(&bytes, 80);
         if rows > (length - at - HEADER_FIXED_BYTES as u64) / GROUP_ROW_BYTES as u64 {
             return Err(damage(
@@ -192,6 +199,7 @@ impl Header {
                 format!("a header that lists {rows} Raft groups"),
             ));
         }
+
         // The group count `rows` comes from the file and may be corrupt. The check above keeps this
         // allocation no larger than the file.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
@@ -204,10 +212,12 @@ impl Header {
         if u32_at(&bytes, 12) != crc {
             return Err(damage(path, 0, format!("header checksum {crc:08x}"), "a different one"));
         }
+
         let format = u32_at(&bytes, 8);
         if !(BASE_FORMAT..=FORMAT).contains(&format) {
             return Err(mismatch(path, "format", FORMAT, format));
         }
+
         let header = Header::decode(&bytes);
         header.check(path, sequence, length)?;
         Ok(header)
@@ -227,6 +237,7 @@ impl Header {
             start: (LogIndex(u64_at(row, 32)), Term(u64_at(row, 40))),
             last: LogIndex(u64_at(row, 48)),
         };
+
         Header {
             format: u32_at(bytes, 8),
             identity: WalIdentity {
@@ -252,6 +263,7 @@ impl Header {
             let expected = format!("a segment of {} bytes", self.length);
             return Err(damage(path, length.min(self.length), expected, format!("{length} bytes")));
         }
+
         let in_order = self.groups.is_sorted_by(|a, b| a.group < b.group);
         let bounds_make_sense =
             self.groups.iter().all(|g| g.start.0 <= g.last && g.last.0 <= INDEX_MAX);
@@ -352,7 +364,8 @@ impl Segment {
 
     /// Returns the bytes available for batches, including the seal batch that ends the segment.
     pub fn usable(&self) -> u64 {
-        self.length - self.start * if self.is_mirrored() { 2 } else { 1 }
+        let headers = if self.is_mirrored() { 2 } else { 1 };
+        self.length - headers * self.start
     }
 
     pub fn is_mirrored(&self) -> bool {

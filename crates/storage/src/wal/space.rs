@@ -52,6 +52,7 @@ impl Wal {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         let free = if self.spares.is_over_quota { 0 } else { free };
         let free_bytes = free.saturating_add(self.spares.bytes());
+
         let rest = self.current().back.saturating_sub(self.current().end);
         let whole = free_bytes - free_bytes % self.options.segment_bytes.max(1);
         WalSpace { free_bytes, writable_bytes: whole.saturating_add(rest) }
@@ -92,6 +93,7 @@ impl Wal {
         if self.hazards.has_deleted_segment {
             return Ok(false);
         }
+
         match self.next_length(need) {
             Some(length) => self.reserve_rotation(length),
             None => Ok(self.can_overwrite(need.in_segment(self.options, self.current().format))),
@@ -109,7 +111,7 @@ impl Wal {
     }
 
     pub(super) fn is_short_of_space(&self) -> bool {
-        self.hazards.has_shared_blocks || self.hazards.may_fill && self.is_tight()
+        self.hazards.has_shared_blocks || (self.hazards.may_fill && self.is_tight())
     }
 
     fn is_tight(&self) -> bool {
@@ -133,9 +135,11 @@ impl Wal {
     /// Fails if a segment was replaced, or if the WAL's directory is gone.
     pub fn check_files(&mut self) -> Result<Vec<DeletedFile>, StorageError> {
         self.guarded(|wal| {
-            let (disk, mut deleted) = (&*wal.disk, Vec::new());
+            let disk = &*wal.disk;
+            let mut deleted = Vec::new();
             for segment in &mut wal.segments {
                 if undelete::is_deleted(&*segment.file)? {
+                    // The copy may need the space that the spare files take.
                     wal.spares.shed(disk, 0)?;
                     let copy = undelete::restore(disk, &*segment.file)?;
                     deleted.push(DeletedFile {

@@ -42,12 +42,14 @@ pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     if let Some((_, _, length @ 1..)) = marker_at(segment, segment_seed, end) {
         return usize::try_from(length).map_or(rest.len(), |length| length.min(rest.len()));
     }
+
     let written = &rest[..without_trailing_zeros(rest)];
     let has_heads =
         written.chunks(ALIGN).skip(1).any(|word| word.starts_with(&HEAD_MAGIC.to_le_bytes()));
     if !has_heads && written.len() > HEADLESS_STALE_BYTES_MAX {
         return written.len().next_multiple_of(ALIGN).min(rest.len());
     }
+
     // The head at the start of the torn batch may be lost, so search for the commit record at its
     // end. That record's checksum is seeded with the batch's position, so a stale commit record
     // from an earlier use of the file does not match.

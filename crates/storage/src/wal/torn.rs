@@ -41,6 +41,7 @@ impl Wal {
         {
             return Ok(());
         }
+
         assert!(self.unsynced.is_none(), "a batch is confirmed before its sync");
         let segment = self.current();
         let head = confirmation(segment.seed, segment.end as usize, self.next_batch);
@@ -52,17 +53,22 @@ impl Wal {
 /// was certainly written in full. `bytes` is the whole segment.
 pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
     // Bytes that came from the mirror are no witnesses.
-    let was_repaired = found.was_restored || !found.rescued.is_empty();
-    let ([entry], false) = (&found.damaged[..], was_repaired) else { return false };
+    if found.was_restored || !found.rescued.is_empty() {
+        return false;
+    }
+    let [entry] = &found.damaged[..] else { return false };
     if is_large(entry.bytes()) {
         probe("recovery/wal-large-entry-may-be-torn");
         return false;
     }
+
+    // Narrow the damage to one byte if a flipped bit explains it.
     let (start, end) = (entry.offset() as usize, entry.end() as usize);
     let (from, to) = match flipped_byte(&bytes[start..end], entry.crc) {
         Some(at) => (start + at, start + at + 1),
         None => (start, end),
     };
+
     let sector = from - from % SECTOR_BYTES;
     let written = sector.max(found.batch.at)..(sector + SECTOR_BYTES).min(found.batch.end);
     let is_witness = |side: &[u8]| side.iter().filter(|byte| **byte != 0).count() >= WITNESS_BYTES;
@@ -79,12 +85,13 @@ fn flipped_byte(data: &[u8], crc: u32) -> Option<usize> {
     // that bit's distance from the end of the data.
     let syndrome = crc32fast::hash(data) ^ crc;
     let mut change = 1u32;
-    (0..data.len() * 8)
-        .position(|_| {
-            change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
-            change == syndrome
-        })
-        .map(|distance| data.len() - 1 - distance / 8)
+    for distance in 0..data.len() * 8 {
+        change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
+        if change == syndrome {
+            return Some(data.len() - 1 - distance / 8);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -70,27 +70,29 @@ impl Need {
         let words = |count: usize| RECORD_HEAD_BYTES + count * 8;
         let mut metadata =
             FRAME_BYTES_MAX + RELEASE_RECORD_BYTES + truncation.map_or(0, |_| words(1));
-        let data_of =
-            |entries: &[Entry]| entries.iter().map(|it| it.data.len() as u64).sum::<u64>();
-        let (mut data, mut mirrored_data) = (0, 0);
-        let mut add = |entries: &[Entry]| {
-            data += data_of(entries);
-            entries.chunk_by(same_run).count() * RUN_HEAD_BYTES + entries.len() * RUN_ROW_BYTES
-        };
+        let mut data = 0;
+        let mut mirrored_data = 0;
+
         for record in records {
             metadata += match record {
                 Record::HardState { .. } => words(3),
                 Record::Append { group, entries } => {
                     if write.is_irreplaceable(*group) {
-                        mirrored_data += data_of(entries);
+                        mirrored_data += data_bytes(entries);
                     }
-                    words(1) + add(entries)
+                    data += data_bytes(entries);
+                    // An append that replaces entries also needs a truncation record.
+                    words(1) + run_metadata_bytes(entries)
                 }
                 Record::LogStart { .. } | Record::Trim { .. } => words(2),
                 Record::DropGroup { .. } => words(0),
             };
         }
-        metadata += copies.iter().map(|copied| add(&copied.entries)).sum::<usize>();
+        for copied in copies {
+            data += data_bytes(&copied.entries);
+            metadata += run_metadata_bytes(&copied.entries);
+        }
+
         Need {
             batch: metadata as u64 + data,
             mirror: (metadata + HEAD_BYTES) as u64,
@@ -111,6 +113,15 @@ impl Need {
     }
 }
 
+fn data_bytes(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| entry.data.len() as u64).sum()
+}
+
+/// Returns the size of the records that hold `entries`, without the entries' data.
+fn run_metadata_bytes(entries: &[Entry]) -> usize {
+    entries.chunk_by(same_run).count() * RUN_HEAD_BYTES + entries.len() * RUN_ROW_BYTES
+}
+
 /// Returns the size of a disk block. The tiny segments that tests use get a smaller one, of at least
 /// one sector.
 fn block_bytes(options: WalOptions) -> u64 {
@@ -129,8 +140,10 @@ pub(super) fn create(
         let found = "a WAL segment";
         return Err(StorageError::corrupt(dir.join(name), 0, "a directory without a WAL", found));
     }
+
     let mut spares = SpareSegments::discover(&*disk, dir, &names, options)?;
     spares.prepare_first(&*disk)?;
+
     let header = Header {
         format: BASE_FORMAT,
         identity,
@@ -142,6 +155,7 @@ pub(super) fn create(
         groups: Vec::new(),
     };
     let segment = start_segment(&*disk, dir, &header, &mut spares)?;
+
     Ok(Wal {
         disk,
         dir: dir.to_owned(),
@@ -186,6 +200,7 @@ fn start_segment(
 ) -> Result<Segment, StorageError> {
     assert!(header.length <= SEGMENT_BYTES_MAX, "a segment of {} bytes", header.length);
     let (temporary, file) = spares.take(disk, header.length)?;
+
     file.write_at(&[&header.encode()], 0)?;
     if header.is_mirrored() {
         file.write_at(&[&header.encode_mirror()], header.back())?;
@@ -260,21 +275,25 @@ impl Wal {
         let records = write.records;
         self.try_sync()?;
         self.leave_damaged_segment()?;
+
         let mut copies = self.next_copies()?;
         while (!copies.is_empty() && !records.is_empty() && buggify::sometimes("wal-copy-full", 4))
             || !self.ensure_space(Need::of(Write { copies: &copies, ..write }))?
         {
-            if std::mem::take(&mut copies).is_empty() {
+            if copies.is_empty() {
                 return Ok(false);
             }
+
             // The batch did not fit together with the entries to be copied from the oldest segment,
             // so retry without them. `self.copying` already counts those entries as copied, so
             // discard it and let copying start over later.
+            copies.clear();
             self.copying = None;
             if records.is_empty() {
                 return Ok(false);
             }
         }
+
         self.append(Write { copies: &copies, ..write }).map(|()| true)
     }
 
@@ -300,17 +319,16 @@ impl Wal {
         if let Some(length) = self.next_length(need) {
             self.rotate(length)?;
         }
-        let (sequence, seed, at) = {
-            let current = self.current();
-            (current.sequence, current.seed, current.end)
-        };
-        let mirrors_data = self.current().format >= MIRRORED_DATA_FORMAT;
+
+        let &Segment { sequence, seed, end: at, format, .. } = self.current();
+        let mirrors_data = format >= MIRRORED_DATA_FORMAT;
         let oldest = self.live.oldest_needed();
         let buffer = std::mem::take(&mut self.buffer);
         let mut out = BatchWriter::new(buffer, sequence, seed, at, self.next_batch);
         if oldest > self.live.oldest() {
             out.put(Kind::Release, GroupId(0), &[oldest]);
         }
+
         // The index is updated before the disk. If the write fails, the WAL is poisoned and the
         // index is not used again.
         let mut sink = Sink { out, groups: &mut self.groups, live: &mut self.live };
@@ -326,10 +344,12 @@ impl Wal {
         if sink.out.is_empty() {
             return Ok(());
         }
+
         let out = sink.out;
         let padding = self.padding(&out, need);
         let batch = out.finish_padded(padding);
         assert!(batch.bytes <= need.batch + padding, "{} bytes exceed {need:?}", batch.bytes);
+
         let number = self.next_batch;
         write_batch(self.current_mut(), &batch, number)?;
         debug_assert!(
@@ -338,16 +358,18 @@ impl Wal {
                     >= (self.options.segment_bytes / 8).min(4096),
             "one disk block could hold both a batch and its mirror"
         );
+
         self.next_batch += 1;
         self.appended_bytes += batch.bytes;
         self.unsynced = Some(oldest);
         self.needs_confirmation = write.records.iter().any(|record| match record {
             Record::Append { group, entries } => {
                 entries.iter().any(|entry| torn::is_large(entry.data.len()))
-                    || !mirrors_data && write.is_irreplaceable(*group)
+                    || (!mirrors_data && write.is_irreplaceable(*group))
             }
             _ => false,
         });
+
         if batch.buffer.capacity() <= BUFFER_KEPT_BYTES_MAX {
             self.buffer = batch.buffer;
         }
@@ -363,6 +385,7 @@ impl Wal {
         if format < PADDED_FORMAT || padding == 0 || !fits || self.is_short_of_space() {
             return 0;
         }
+
         probe("recovery/wal-batch-padded");
         padding
     }
@@ -373,6 +396,7 @@ impl Wal {
         probe("recovery/wal-rotation-begun");
         self.try_sync()?;
         self.recycle_released()?;
+
         let current = self.current();
         let header = Header {
             format: self.format,
@@ -384,12 +408,15 @@ impl Wal {
             first_batch: self.next_batch + 1,
             groups: self.groups.iter().map(|(id, index)| index.bounds(*id)).collect(),
         };
+
+        // Invariant 3 in `wal/mod.rs`: seal the old segment only once the new one is durable.
         let segment = start_segment(&*self.disk, &self.dir, &header, &mut self.spares)?;
         let number = self.next_batch;
         write_seal(self.current_mut(), number)?;
         self.next_batch += 1;
         self.segments.push_back(segment);
         self.live.push();
+
         self.release_before(header.oldest);
         self.recycle_released()?;
         Ok(())
@@ -404,6 +431,7 @@ pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), Stora
     out.put(Kind::Seal, GroupId(0), &[sequence + 1]);
     let seal = out.finish();
     assert!(seal.bytes == SEAL_BATCH_BYTES, "a seal of {} bytes", seal.bytes);
+
     write_batch(segment, &seal, number)?;
     segment.file.sync_data()
 }
@@ -424,6 +452,7 @@ fn write_batch(
     }
     let bytes = batch.bytes + mirror.len() as u64;
     assert!(segment.end + bytes <= segment.back, "no space was reserved for the batch");
+
     segment.file.write_at(&batch.slices(), segment.end)?;
     segment.end += batch.bytes;
     if !mirror.is_empty() {
@@ -491,6 +520,7 @@ impl Sink<'_> {
     fn put_entries(&mut self, kind: Kind, group: GroupId, entries: &[Entry]) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         self.put_truncation(group, first);
+
         let log = self.groups.get_or_default(group);
         for run in entries.chunk_by(same_run) {
             let first = run[0].index;
