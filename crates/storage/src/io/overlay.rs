@@ -56,6 +56,7 @@ impl OverlayDisk {
             let not_found = || StorageError::io("open", path, ErrorKind::NotFound.into());
             return known.clone().ok_or_else(not_found);
         }
+
         let base = self.base.open(path, OpenMode::Read)?;
         let len = base.len()?;
         let data = Data { base: Some(base), base_len: len, len, blocks: BTreeMap::new() };
@@ -90,13 +91,17 @@ impl Disk for OverlayDisk {
         if !names.dirs.contains(dir) || self.base.exists(dir)? {
             listed.extend(self.base.list(dir)?);
         }
+
         let files = names.files.iter().map(|(path, file)| (path, file.is_some()));
         for (path, exists) in files.chain(names.dirs.iter().map(|path| (path, true))) {
-            let name = path.file_name().and_then(|name| name.to_str());
-            match name.filter(|_| path.parent() == Some(dir)) {
-                Some(name) if exists => drop(listed.insert(name.to_string())),
-                Some(name) => drop(listed.remove(name)),
-                None => {}
+            if path.parent() != Some(dir) {
+                continue;
+            }
+            let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
+            if exists {
+                listed.insert(name.to_string());
+            } else {
+                listed.remove(name);
             }
         }
         Ok(listed.into_iter().collect())
@@ -145,9 +150,8 @@ impl Data {
     fn read_base(&self, buf: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let visible = self.base_len.saturating_sub(offset).min(buf.len() as u64) as usize;
         buf[visible..].fill(0);
-        self.base
-            .as_ref()
-            .map_or(Ok(()), |base| Source::Cache.read_twice(&**base, &mut buf[..visible], offset))
+        let Some(base) = &self.base else { return Ok(()) };
+        Source::Cache.read_twice(&**base, &mut buf[..visible], offset)
     }
 
     fn block(&mut self, number: u64) -> Result<&mut Vec<u8>, StorageError> {
@@ -230,7 +234,9 @@ impl File for OverlayFile {
         if let Some(block) = data.blocks.get_mut(&last) {
             block[within..].fill(0);
         }
-        (data.base_len, data.len) = (data.base_len.min(len), len);
+
+        data.base_len = data.base_len.min(len);
+        data.len = len;
         Ok(())
     }
 

@@ -86,6 +86,7 @@ fn bisect(
         Err(error) if is_medium_error(&error) && unreadable.len() < UNREADABLE_MAX => {}
         result => return result,
     }
+
     let unit = if unreadable.len() < SINGLE_SECTORS_MAX { SECTOR_BYTES } else { BLOCK_BYTES };
     let skip = (offset % unit as u64) as usize;
     let units = (skip + buf.len()).div_ceil(unit);
@@ -100,6 +101,7 @@ fn bisect(
             result => result,
         };
     }
+
     let middle = units / 2 * unit - skip;
     let (first, second) = buf.split_at_mut(middle);
     bisect(file, first, offset, unreadable)?;

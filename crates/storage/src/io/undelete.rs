@@ -44,9 +44,12 @@ pub(crate) fn restore(
     disk: &dyn Disk,
     file: &dyn File,
 ) -> Result<Option<Arc<dyn File>>, StorageError> {
-    let (path, temporary) = (file.path(), file.path().with_file_name(TEMPORARY));
+    let path = file.path();
+    let temporary = path.with_file_name(TEMPORARY);
     let dir = path.parent().unwrap_or(Path::new("."));
     let clean_up = || if disk.exists(&temporary)? { disk.unlink(&temporary) } else { Ok(()) };
+
+    // A crash during an earlier attempt may have left its copy behind.
     clean_up()?;
     if disk.free_bytes(dir).unwrap_or(u64::MAX) < file.len()? {
         return Ok(None);
@@ -55,18 +58,21 @@ pub(crate) fn restore(
         Err(error) if error.is_no_space() => return clean_up().map(|()| None),
         copied => copied?,
     }
+
     // Copying takes time, in which the operator may have put a file there.
     if is_deleted(file)? {
         disk.rename(&temporary, path)?;
     }
     clean_up()?;
     disk.sync_dir(dir)?;
+
     disk.open(path, OpenMode::ReadWrite).map(Some)
 }
 
 fn copy(from: &dyn File, to: &dyn File) -> Result<(), StorageError> {
     let len = from.len()?;
     to.allocate(len)?;
+
     let mut buf = vec![0; len.min(COPY_BYTES) as usize];
     for at in (0..len).step_by(COPY_BYTES as usize) {
         let part = &mut buf[..(len - at).min(COPY_BYTES) as usize];
@@ -100,6 +106,7 @@ impl RestorableFile {
         if !is_deleted(self)? {
             return Ok(None);
         }
+
         let _exclusive = self.changes.write().expect("no holder panics");
         let copy = restore(disk, self)?;
         let deleted = DeletedFile { path: self.path.clone(), is_restored: copy.is_some() };

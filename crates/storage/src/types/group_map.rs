@@ -39,10 +39,14 @@ impl<T> GroupMap<T> {
             self.entries.retain(|(_, value)| value.is_some());
             self.hints = vec![0; (2 * self.len + 1).next_power_of_two()];
         }
+
         let at = self.entries.partition_point(|(key, _)| *key < group);
         self.entries.insert(at, (group, None));
+
+        // The insertion has moved the later keys. After a rebuild, no key has a hint.
         let mask = self.hints.len() - 1;
-        for moved in if is_full { 0 } else { at }..self.entries.len() {
+        let first_moved = if is_full { 0 } else { at };
+        for moved in first_moved..self.entries.len() {
             self.hints[self.entries[moved].0.0 as usize & mask] = moved as u32;
         }
         at
@@ -67,7 +71,9 @@ impl<T> GroupMap<T> {
     }
     pub fn remove(&mut self, group: &GroupId) -> Option<T> {
         let at = self.position(group)?;
-        self.entries[at].1.take().inspect(|_| self.len -= 1)
+        let value = self.entries[at].1.take()?;
+        self.len -= 1;
+        Some(value)
     }
     #[inline]
     pub fn get(&self, group: &GroupId) -> Option<&T> {

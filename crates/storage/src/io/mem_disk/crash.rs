@@ -138,11 +138,13 @@ pub fn crash(state: &mut State, plan: CrashPlan) {
     let mut prng = state.prng.clone();
     let cut = choose_cut(state, plan.mode, &mut prng);
     let mut survival = Survival { plan, cut, prng: &mut prng, lost: Lost::default() };
+
     for inode in state.inodes.values_mut() {
         crash_file(inode, &mut survival);
     }
     let ops = std::mem::take(&mut state.dir_ops);
     crash_names(&mut state.durable_names, ops, &mut survival);
+
     state.lost = survival.lost;
     state.prng = prng;
     state.names = state.durable_names.clone();
@@ -165,6 +167,7 @@ fn choose_cut(state: &State, mode: CrashMode, prng: &mut Prng) -> (u64, u64) {
     }
     seqs.extend(state.dir_ops.iter().map(|op| (op.seq, 1)));
     seqs.sort_unstable();
+
     match seqs.last() {
         None => (0, 0),
         Some((last, _)) if mode == CrashMode::LastOnly => (*last, 0),
@@ -204,6 +207,7 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
         inode.live = inode.durable.clone();
         return;
     }
+
     let mut versions: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
     let mut length_seqs = Vec::new();
     for change in &pending {
@@ -216,8 +220,10 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
             Pending::Length { seq, .. } => length_seqs.push(*seq),
         }
     }
+
     let lengths_kept = survival.lengths(&length_seqs);
     survival.lost.lengths += (length_seqs.len() - lengths_kept) as u64;
+
     // Maps each sector to the number of its unsynced writes that survive and are still to be
     // applied, and to whether the first write that does not survive is torn.
     let mut fate: BTreeMap<u64, (usize, bool)> = BTreeMap::new();
@@ -284,6 +290,7 @@ fn crash_names(names: &mut BTreeMap<PathBuf, u64>, ops: Vec<DirOp>, survival: &m
     // journaling file system does.
     let journal = survival.prng.chance(1, 2);
     let journal_end = survival.prng.below(ops.len() as u64 + 1) as usize;
+
     for (i, op) in ops.into_iter().enumerate() {
         let kept = match plan.mode {
             CrashMode::All | CrashMode::MetadataOnly => true,

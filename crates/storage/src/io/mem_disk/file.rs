@@ -70,8 +70,11 @@ impl MemFile {
         if let Some(kind) = state.fault(FaultOp::Read, &self.path) {
             return Err(self.error("read", kind.error()));
         }
-        let folio_bytes = state.folio_bytes.filter(|_| !is_direct && !state.is_on_device);
-        let (inode, len) = (inode(&mut state, self.inode), buf.len() as u64);
+
+        let bypasses_cache = is_direct || state.is_on_device;
+        let folio_bytes = if bypasses_cache { None } else { state.folio_bytes };
+        let inode = inode(&mut state, self.inode);
+        let len = buf.len() as u64;
         let is_readable = match folio_bytes {
             Some(folio_bytes) => inode.load(folio_bytes, offset, len),
             None => inode.is_readable(offset, len),
@@ -112,11 +115,13 @@ impl MemFile {
                 FaultKind::Io => self.poison(op, kind),
             });
         }
+
         let old = inode(&mut state, self.inode).live.len();
         let len = new_len(old);
         if len > old && !state.has_space(len - old) {
             return Err(self.error(op, state.full_error()));
         }
+
         if len != old {
             state.truncate_shared(self.inode, len);
             let seq = state.seq();
@@ -140,13 +145,17 @@ fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
     if data.is_empty() {
         return;
     }
-    let (length_seq, seq, folio_bytes) = (state.seq(), state.seq(), state.folio_bytes);
+
+    let length_seq = state.seq();
+    let seq = state.seq();
+    let folio_bytes = state.folio_bytes;
     let inode = inode(state, id);
     let end = offset + data.len() as u64;
     if end > inode.live.len() {
         inode.pending.push(Pending::Length { seq: length_seq, len: end });
     }
     inode.live.write(offset, &data);
+
     if !inode.bad_sectors.is_empty() {
         // A drive remaps a bad sector when the whole sector is overwritten.
         let sector = SECTOR_BYTES as u64;
@@ -154,6 +163,7 @@ fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
             inode.bad_sectors.remove(&healed);
         }
     }
+
     if let Some(cached) = &mut inode.cache.contents {
         cached.write(offset, &data);
     }
@@ -222,6 +232,7 @@ impl File for MemFile {
         };
         state.ops.writes += 1;
         state.ops.written_bytes += data.len() as u64;
+
         let end = offset + data.len() as u64;
         if !state.unshare(self.inode, &(offset..end)) {
             return Err(self.poison("write", FaultKind::NoSpace));
@@ -242,6 +253,7 @@ impl File for MemFile {
             }
             return Err(self.poison("write", kind));
         }
+
         write_pending(&mut state, self.inode, offset, data);
         permit.answer("write", &self.path)
     }
@@ -277,11 +289,13 @@ impl File for MemFile {
             state.prng = prng;
             return Err(self.poison("sync", kind));
         }
+
         permit.answer("sync", &self.path)?;
         let inode = inode(&mut state, self.inode);
         if inode.pending.is_empty() {
             return Ok(());
         }
+
         for change in std::mem::take(&mut inode.pending) {
             match change {
                 Pending::Write { offset, data, .. } => {

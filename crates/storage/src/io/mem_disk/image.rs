@@ -49,6 +49,8 @@ impl Image {
             let n = (PAGE_BYTES - at).min(bytes.len() - done);
             let part = &bytes[done..done + n];
             done += n;
+
+            // A missing page already reads as zeros.
             if pages.get(page).is_none_or(Option::is_none) && *part == ZEROS[..n] {
                 continue;
             }

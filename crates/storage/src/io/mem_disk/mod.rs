@@ -267,6 +267,7 @@ impl State {
         if self.faults.is_empty() {
             return None;
         }
+
         let name = path.to_string_lossy();
         let hit = self.faults.iter_mut().position(|fault| {
             let matches =
@@ -277,6 +278,7 @@ impl State {
             }
             matches
         })?;
+
         let fault = &mut self.faults[hit];
         let kind = fault.kind;
         if fault.times != u64::MAX {
@@ -295,6 +297,7 @@ impl State {
             return Err(State::off(op, path));
         }
         self.ops.mutating += 1;
+
         if let Some(name) = self.watch {
             let name = name(op, path);
             let before = self.watched.last().copied();
@@ -311,6 +314,7 @@ impl State {
                 }
             }
         }
+
         if let Some(left) = &mut self.power_left {
             *left -= 1;
             if *left == 0 {
@@ -347,6 +351,7 @@ impl State {
             DirChange::Link { inode, .. } | DirChange::Rename { inode, .. } => Some(inode),
             DirChange::Unlink { .. } => None,
         }));
+
         let is_unused = |id: &u64| self.inodes[id].open_handles == 0 && !reachable.contains(id);
         let unused: Vec<u64> = self.inodes.keys().copied().filter(is_unused).collect();
         for id in unused {
@@ -446,7 +451,10 @@ impl MemDisk {
             0..4 => CrashMode::Random,
             4..6 => CrashMode::Prefix,
             6..8 => CrashMode::Reverse,
-            i => CrashMode::ALL[[0, 1, 5, 6][i as usize - 8]],
+            8 => CrashMode::All,
+            9 => CrashMode::None,
+            10 => CrashMode::LastOnly,
+            _ => CrashMode::MetadataOnly,
         };
         state.crash(CrashPlan { mode, torn: true });
     }
@@ -486,6 +494,7 @@ impl MemDisk {
             state.prng.next_u64();
             copy
         };
+
         copy.crash(plan);
         copy.faults.clear();
         copy.ops = Ops::default();
@@ -546,6 +555,7 @@ impl MemDisk {
             let rest = path.as_os_str().as_encoded_bytes().strip_prefix(dir);
             rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
         };
+
         let below = state.names.iter().filter(|(path, _)| is_below(path));
         below.fold((0, 0), |(files, bytes), (_, id)| {
             (files + 1, bytes + state.inodes[id].live.len())
@@ -580,7 +590,8 @@ impl MemDisk {
     /// Limits the total length of all files. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         let mut state = self.state();
-        (state.capacity, state.is_quota) = (bytes, false);
+        state.capacity = bytes;
+        state.is_quota = false;
     }
 
     /// Returns the total length of all files.
@@ -605,11 +616,11 @@ impl MemDisk {
         let state = self.state();
         // A directory change counts unless it is the creation of a lock file, which does no harm if
         // it is lost.
-        let means = |op: &DirOp| match &op.change {
+        let matters = |op: &DirOp| match &op.change {
             DirChange::Link { path, .. } => !state.locks.contains(path),
             _ => true,
         };
-        state.dir_ops.iter().any(means)
+        state.dir_ops.iter().any(matters)
             || state.inodes.values().any(|inode| !inode.pending.is_empty())
     }
 
@@ -645,9 +656,11 @@ impl MemDisk {
         let mut state = self.state();
         let inode = state.file_to_damage(path.as_ref());
         assert!(offset + len as u64 <= inode.live.len(), "damage beyond the end of the file");
+
         let mut bytes = vec![0; len];
         inode.live.read(offset, &mut bytes);
         change(&mut bytes);
+
         inode.live.write(offset, &bytes);
         if offset + len as u64 <= inode.durable.len() {
             inode.durable.write(offset, &bytes);

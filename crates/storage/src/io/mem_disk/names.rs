@@ -31,6 +31,7 @@ impl Disk for MemDisk {
             if !name.parent().is_some_and(|dir| state.dirs.contains(dir)) {
                 return Err(not_found("open", path));
             }
+
             let id = state.next_inode;
             state.next_inode += 1;
             state.inodes.insert(id, Inode::default());
@@ -45,6 +46,7 @@ impl Disk for MemDisk {
             }
             *state.names.get(&name).ok_or_else(|| not_found("open", path))?
         };
+
         state.inodes.get_mut(&id).expect("a name leads to a file").open_handles += 1;
         let generation = state.generation;
         drop(state);
@@ -65,6 +67,7 @@ impl Disk for MemDisk {
         if !state.dirs.contains(&name) {
             return Err(not_found("list", dir));
         }
+
         let children = state.names.keys().chain(&state.dirs);
         let mut names: Vec<String> = children
             .filter(|path| path.parent() == Some(&name))
@@ -94,14 +97,17 @@ impl Disk for MemDisk {
         if let Some(kind) = state.fault(FaultOp::Rename, &from_name) {
             return Err(StorageError::io("rename", from, kind.error()));
         }
+
         if state.dirs.contains(&from_name) {
             permit.answer("rename", from)?;
             return state.rename_dir(&from_name, &to_name);
         }
+
         let inode = *state.names.get(&from_name).ok_or_else(|| not_found("rename", from))?;
         if !to_name.parent().is_some_and(|dir| state.dirs.contains(dir)) {
             return Err(not_found("rename", to));
         }
+
         if from_name != to_name {
             state.change_names(DirChange::Rename { from: from_name, to: to_name, inode });
         }
@@ -119,6 +125,7 @@ impl Disk for MemDisk {
         if !state.names.contains_key(&name) {
             return Err(not_found("unlink", path));
         }
+
         state.change_names(DirChange::Unlink { path: name });
         permit.answer("unlink", path)
     }
@@ -146,6 +153,7 @@ impl Disk for MemDisk {
         if let Some(kind) = state.fault(FaultOp::SyncDir, &name) {
             return Err(StorageError::io("sync directory", dir, kind.error()));
         }
+
         // Return here if the power fails during this sync. The directory's changes then stay
         // unsynced, and the crash decides which of them survive.
         permit.answer("sync directory", dir)?;
@@ -170,12 +178,14 @@ impl Disk for MemDisk {
         if !state.locks.insert(name.clone()) {
             return Err(StorageError::Locked { path: path.to_path_buf() });
         }
+
         if !state.names.contains_key(&name) {
             let inode = state.next_inode;
             state.next_inode += 1;
             state.inodes.insert(inode, Inode::default());
             state.change_names(DirChange::Link { path: name.clone(), inode });
         }
+
         let generation = state.generation;
         drop(state);
         Ok(Box::new(MemLock { disk: self.clone(), name, generation }))
@@ -183,9 +193,9 @@ impl Disk for MemDisk {
 
     fn free_bytes(&self, _dir: &Path) -> Result<u64, StorageError> {
         let state = self.state();
-        Ok(match state.capacity.filter(|_| !state.is_quota) {
-            None => FREE_BYTES_UNBOUNDED,
-            Some(capacity) => capacity.saturating_sub(state.used_bytes()),
+        Ok(match state.capacity {
+            Some(capacity) if !state.is_quota => capacity.saturating_sub(state.used_bytes()),
+            _ => FREE_BYTES_UNBOUNDED,
         })
     }
 }
@@ -202,10 +212,12 @@ impl State {
         if is_taken {
             return Err(StorageError::io("rename", from, io::ErrorKind::DirectoryNotEmpty.into()));
         }
+
         let moved = |path: &Path| match path.strip_prefix(from) {
             Ok(inside) => normal(&to.join(inside)),
             Err(_) => path.to_path_buf(),
         };
+
         for names in [&mut self.names, &mut self.durable_names] {
             *names = names.iter().map(|(path, inode)| (moved(path), *inode)).collect();
         }

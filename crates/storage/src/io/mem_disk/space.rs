@@ -72,6 +72,7 @@ impl MemDisk {
     /// exceeding it gives EDQUOT.
     pub fn set_quota(&self, bytes: u64) {
         let mut state = self.state();
-        (state.capacity, state.is_quota) = (Some(bytes), true);
+        state.capacity = Some(bytes);
+        state.is_quota = true;
     }
 }

@@ -45,6 +45,7 @@ impl Disk for OsDisk {
                 options.write(true).create_new(true).mode(0o600);
             }
         }
+
         let file = options.open(path).map_err(|e| StorageError::io("open", path, e))?;
         Ok(Arc::new(OsFile {
             file,
@@ -80,6 +81,8 @@ impl Disk for OsDisk {
             .mode(0o700)
             .create(dir)
             .map_err(|e| StorageError::io("mkdir", dir, e))?;
+
+        // A new directory is durable only once its parent is synced.
         for made in missing {
             match made.parent() {
                 Some(parent) if parent.as_os_str().is_empty() => self.sync_dir(Path::new("."))?,
@@ -124,6 +127,7 @@ impl Disk for OsDisk {
                 _ => Err(e),
             })
             .map_err(|e| StorageError::io("open", path, e))?;
+
         match file.try_lock() {
             Ok(()) => Ok(Box::new(OsLock(file))),
             Err(fs::TryLockError::WouldBlock) => {
@@ -145,6 +149,7 @@ impl Disk for OsDisk {
         if matches!(conflict, Ok(Some(_))) {
             return Ok(true);
         }
+
         match file.try_lock_shared() {
             Ok(()) => Ok(false),
             Err(fs::TryLockError::WouldBlock) => Ok(true),
@@ -230,8 +235,9 @@ impl File for OsFile {
 
     fn modified_unix_ms(&self) -> Option<u64> {
         let metadata = self.file.metadata().ok()?;
-        let ms = metadata.mtime().checked_mul(1000)?.checked_add(metadata.mtime_nsec() / 1_000_000);
-        u64::try_from(ms?).ok()
+        let whole_seconds_ms = metadata.mtime().checked_mul(1000)?;
+        let ms = whole_seconds_ms.checked_add(metadata.mtime_nsec() / 1_000_000)?;
+        u64::try_from(ms).ok()
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, StorageError> {
@@ -261,6 +267,7 @@ impl File for OsFile {
         if read.map_err(|e| StorageError::io("read", &self.path, e))? {
             return Ok(());
         }
+
         self.drop_cache(offset, buf.len() as u64);
         // Without read-ahead, the kernel reads only the requested pages. Both calls are hints.
         self.platform.set_read_ahead(&self.file, false);
@@ -297,6 +304,7 @@ impl File for OsFile {
 
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
         self.check()?;
+
         let mut at = offset;
         for chunk in bufs.chunks(WRITE_BUFFERS_MAX) {
             let mut slices = chunk.iter().map(|b| IoSlice::new(b)).collect::<Vec<_>>();

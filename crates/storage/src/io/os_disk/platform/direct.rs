@@ -19,12 +19,17 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// file system has no direct I/O, `path` no longer leads to `file`, or the file ends too early.
 pub(super) fn read(file: &File, path: &Path, buf: &mut [u8], offset: u64) -> io::Result<bool> {
     let Some((direct, unit)) = reopen(file, path) else { return Ok(false) };
+
+    // The buffer's address, the offset and the length must all be aligned. So read whole units into
+    // an aligned part of `memory`, and copy out the requested bytes.
     let mut memory = vec![0; buf.len().min(READ_BYTES_MAX) + 2 * unit + BLOCK_BYTES];
     let padding = memory.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+
     for (part, at) in buf.chunks_mut(READ_BYTES_MAX).zip((offset..).step_by(READ_BYTES_MAX)) {
         let skip = (at % unit as u64) as usize;
         let end = skip + part.len();
         let aligned = &mut memory[padding..][..end.next_multiple_of(unit)];
+
         let mut done = 0;
         while done < end {
             match direct.read_at(&mut aligned[done..], at - skip as u64 + done as u64) {
@@ -49,6 +54,7 @@ fn reopen(file: &File, path: &Path) -> Option<(File, usize)> {
         .ok()
         .filter(|status| status.stx_mask & StatxFlags::DIOALIGN.bits() != 0)
         .map_or(BLOCK_BYTES, |status| status.stx_dio_offset_align as usize);
+
     let is_same = identity(&direct.metadata().ok()?) == identity(&file.metadata().ok()?);
     // An alignment of 0 means that the flag is ignored, as on ext4 with `data=journal`.
     (is_same && unit > 0).then_some((direct, unit))

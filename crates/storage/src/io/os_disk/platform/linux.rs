@@ -44,8 +44,9 @@ impl Platform for Linux {
     }
 
     fn read_cached(&self, file: &File, buf: &mut [u8], offset: u64) -> CachedRead {
-        let (len, flags) = (buf.len(), ReadWriteFlags::NOWAIT);
-        match rustix::io::preadv2(file, &mut [IoSliceMut::new(buf)], offset, flags) {
+        let len = buf.len();
+        match rustix::io::preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT)
+        {
             Ok(read) if read == len => CachedRead::Hit,
             Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
             Err(_) => CachedRead::Unknown,
@@ -85,10 +86,8 @@ impl Platform for Linux {
     }
 
     fn shared_ranges(&self, file: &File, range: Range<u64>) -> Vec<Range<u64>> {
-        match self.can_unshare.get_or_init(|| reflink::can_unshare(file)) {
-            true => reflink::shared_ranges(file, range),
-            false => Vec::new(),
-        }
+        let can_unshare = *self.can_unshare.get_or_init(|| reflink::can_unshare(file));
+        if can_unshare { reflink::shared_ranges(file, range) } else { Vec::new() }
     }
 
     fn unshare(&self, file: &File, range: Range<u64>) -> bool {

@@ -41,6 +41,7 @@ impl Portable {
             if gap.start >= range.end {
                 break;
             }
+
             let end = gap.end.min(range.end).min(gap.start + CHUNK_BYTES as u64);
             let mut bytes = vec![0; (end - gap.start) as usize];
             // Write back what a hole reads as, so that a wrongly reported hole loses no data.
@@ -71,6 +72,7 @@ impl Platform for Portable {
         });
         let parts: Vec<&[u8]> = fitting.map(|buf| &**buf).collect();
         let joined = (parts.len() > 1).then(|| parts.concat());
+
         let _changing = self.lock();
         file.write_at(joined.as_deref().unwrap_or(&bufs[0]), offset)
     }

@@ -55,6 +55,7 @@ pub(super) fn shared_ranges(file: &File, mut range: Range<u64>) -> Vec<Range<u64
         #[expect(unsafe_code, reason = "rustix has no wrapper for this ioctl")]
         let result = unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, Map>::new(&mut map)) };
         let mapped = result.map_or(0, |()| map.mapped as usize);
+
         for extent in &map.extents[..mapped] {
             let end = range.end.min(extent.logical + extent.length);
             if extent.flags & FIEMAP_EXTENT_SHARED != 0 {
