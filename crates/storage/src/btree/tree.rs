@@ -48,15 +48,14 @@ impl Store {
         let root = state.catalogue.trees.get(&(group, kind)).cloned();
         let is_excluded = state.part.as_ref().is_some_and(|part| !part.contains(&group));
         drop(state);
+
         assert!(
             root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
             "a stored tree is opened while a checkpoint runs"
         );
         Tree::new(self.clone(), group, kind, root.unwrap_or_default(), Vec::new())
     }
-}
 
-impl Store {
     /// Returns a handle to an empty tree, even if the store has a tree for this `group` and `kind`.
     /// Checkpointing the returned tree replaces the stored one, so do that only on purpose.
     pub fn empty_tree(&self, group: GroupId, kind: TreeKind) -> Tree {
@@ -130,7 +129,6 @@ impl Tree {
     }
 
     /// Like `put`, but returns only whether it has replaced a live entry.
-    #[doc(hidden)]
     pub fn set(&mut self, key: &[u8], value: &[u8], live: bool) -> Result<bool, StorageError> {
         Ok(self.insert(key, value, live, ValueMode::Omit)?.is_some_and(|old| old.live))
     }
@@ -144,8 +142,11 @@ impl Tree {
     ) -> Result<Option<Item>, StorageError> {
         let before = self.root.pages;
         let pager = self.store.pager();
+
+        // The change of the hash depends on the replaced value.
         let mode = if self.hash_change.is_some() { ValueMode::Copy } else { mode };
         let old = insert::put(pager, &mut self.root, key, value, live, &self.trail, mode)?;
+
         self.record_growth(before);
         self.record_hash_change(key, old.as_ref(), Some((value, live)));
         Ok(old)
@@ -161,13 +162,11 @@ impl Tree {
     }
 
     /// Starts or stops following how `put` and `remove` change the hash of the tree's content.
-    #[doc(hidden)]
     pub fn hash_changes(&mut self, is_on: bool) {
         self.hash_change = is_on.then_some(0);
     }
 
     /// Returns what must be added to that hash for the changes since the last call.
-    #[doc(hidden)]
     pub fn take_hash_change(&mut self) -> u64 {
         self.hash_change.as_mut().map_or(0, std::mem::take)
     }
@@ -185,7 +184,6 @@ impl Tree {
     /// Merges leaves that removals since the last checkpoint have left partly empty, within the key
     /// range `from` to `to`. Use this for a tree whose new keys are always the highest, because
     /// inserts never refill its older leaves.
-    #[doc(hidden)]
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
@@ -197,13 +195,11 @@ impl Tree {
     /// while a checkpoint is running, or if the disk lacks the space.
     ///
     /// After an error, the caller must stop using the handle.
-    #[doc(hidden)]
     pub fn spill(&mut self) -> Result<(), StorageError> {
         self.try_spill().map(drop)
     }
 
     /// Like `spill`, but returns false if the disk lacks the space.
-    #[doc(hidden)]
     pub fn try_spill(&mut self) -> Result<bool, StorageError> {
         spill::spill(&self.store, &mut self.root, &mut self.loose)
     }
@@ -225,8 +221,13 @@ impl Tree {
     /// Returns a snapshot of the tree in which the values in `buffer`, the tree's overwrite buffer,
     /// take precedence. See the `buffered` module.
     pub(super) fn view_with_buffer(&self, buffer: Option<View>) -> View {
-        let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
-        View::new(store, root, self.store.pin(), loose, buffer)
+        View::new(
+            self.store.clone(),
+            self.root.clone(),
+            self.store.pin(),
+            self.loose.clone(),
+            buffer,
+        )
     }
 
     /// Marks the nodes beyond file offset `offset` as dirty, so that the next checkpoint rewrites
@@ -235,7 +236,6 @@ impl Tree {
     ///
     /// Each call examines about `budget` pages of nodes, starting at key `from`. Returns the key at
     /// which to continue, or `None` at the end of the tree.
-    #[doc(hidden)]
     pub fn relocate(
         &mut self,
         offset: u64,
@@ -247,7 +247,6 @@ impl Tree {
     }
 
     /// Returns true if the tree is unchanged since the newest checkpoint.
-    #[doc(hidden)]
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
         let stored = state.catalogue.trees.get(&(self.group, self.kind));
@@ -262,7 +261,6 @@ impl Tree {
 
     /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
     /// when the tree will not be read for a while.
-    #[doc(hidden)]
     pub fn evict_from_cache(&self) {
         if let Some(at) = self.root.page() {
             self.store.pager().cache.remove(&at);
@@ -272,15 +270,16 @@ impl Tree {
     /// Adopts the pages that the finished checkpoint `done` wrote for this tree. Each node that was
     /// written is replaced with a reference to its page, so that the node's memory can be freed.
     /// Visits only the nodes that changed since that checkpoint began.
-    #[doc(hidden)]
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         self.loose.retain(|pages| !pages.is_owned());
+
         let Some(Child::Mem(node)) = &mut self.root.child else { return };
         match node.written() {
             Some(page) if page.checkpoint <= upto => self.root.child = Some(Child::Page(page)),
             Some(_) => {}
             None if !node.is_leaf() => adopt_below(node, upto),
+            // The checkpoint has stored this leaf inline, so it has no page.
             None if self.is_stored() => {
                 self.root = self.store.0.state().catalogue.trees[&(self.group, self.kind)].clone()
             }
@@ -291,11 +290,12 @@ impl Tree {
 
 fn adopt_below(slot: &mut Arc<Node>, upto: u64) {
     let is_done = |child: &Arc<Node>| child.written().is_some_and(|page| page.checkpoint <= upto);
-    if slot.is_leaf()
-        || !slot.children.iter().flatten().any(|child| is_done(child) || !child.is_leaf())
-    {
+    let may_have_work = |child: &Arc<Node>| is_done(child) || !child.is_leaf();
+    // Check first, because `make_mut` copies a node that a view shares.
+    if slot.is_leaf() || !slot.children.iter().flatten().any(may_have_work) {
         return;
     }
+
     let node = make_mut(slot);
     for i in 0..node.children.len() {
         let Some(child) = &mut node.children[i] else { continue };

@@ -1,13 +1,11 @@
 //! The storage error, deterministic hash maps, and the Raft types that the WAL stores.
 
 mod error;
-#[doc(hidden)]
-#[allow(missing_docs, reason = "the methods are those of `BTreeMap`")]
 pub mod group_map;
 pub mod limits;
 pub mod map;
 
-pub use error::StorageError;
+pub use error::{Expected, StorageError};
 pub use quorate_raft::types::{
-    ClusterId, ConfState, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
+    ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
 };

@@ -17,7 +17,6 @@ use std::path::PathBuf;
 
 /// An entry of a Raft log whose data cannot be read back from the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DamagedEntry {
     /// The group whose log has the entry.
     pub group: GroupId,
@@ -54,8 +53,8 @@ impl Wal {
         let describe = |(&(group, index), &(at, was_synced)): (&_, &(EntryLocation, bool))| {
             let log = self.groups.get(&group).filter(|log| log.slot(index) == Some(at))?;
             let path = self.segment(self.live.sequence(at)).path.clone();
-            let (term, offset) = (log.term(index)?, at.offset());
-            Some(DamagedEntry { group, index, term, was_synced, path, offset })
+            let term = log.term(index)?;
+            Some(DamagedEntry { group, index, term, was_synced, path, offset: at.offset() })
         };
         self.damaged.iter().filter_map(describe).collect()
     }
@@ -81,10 +80,7 @@ impl Wal {
     /// If new damage was found since the last call, returns all entries that are known to be
     /// damaged. Otherwise returns an empty list.
     pub fn take_new_damage(&mut self) -> Vec<DamagedEntry> {
-        match std::mem::take(&mut self.has_new_damage) {
-            true => self.damaged_entries(),
-            false => Vec::new(),
-        }
+        if std::mem::take(&mut self.has_new_damage) { self.damaged_entries() } else { Vec::new() }
     }
 
     /// Like `read`, but stops before the first damaged entry instead of failing. The damage is
@@ -99,7 +95,11 @@ impl Wal {
         if let Some(entries) = unless_damaged(self.read(group, from, to_inclusive, bytes_max))? {
             return Ok(entries);
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+
+        // Some entry is damaged, so read them one by one. Go on past the first damaged one, to
+        // record the others too.
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let mut is_contiguous = true;
         for index in (from.0..=to_inclusive.0).map(LogIndex) {
             let Some(at) = self.groups[&group].slot(index) else { break };
@@ -107,6 +107,7 @@ impl Wal {
             if bytes > bytes_max && index > from {
                 break;
             }
+
             match unless_damaged(self.read(group, index, index, 0))? {
                 Some(entry) if is_contiguous => entries.extend(entry),
                 Some(_) => {}
@@ -137,7 +138,6 @@ impl Wal {
     }
 
     /// Returns whether a damaged segment has yet to be replaced by `prepare_spare`.
-    #[doc(hidden)]
     pub fn has_damaged_segment(&self) -> bool {
         self.segments.iter().any(|segment| segment.is_damaged)
     }
@@ -166,13 +166,17 @@ impl Wal {
                         == (entry.kind, entry.data.len(), crc32fast::hash(&entry.data))
                 })
         });
+
         let replaced: Vec<_> = entries.iter().map(|entry| (entry.index, entry.term)).collect();
         let copies = [Copies { group, entries }];
         if replaced.is_empty() || !self.write_now(Write { copies: &copies, ..Write::default() })? {
             probe("repair/entry-copy-not-written");
             return Ok(Vec::new());
         }
-        replaced.iter().for_each(|(index, _)| _ = self.damaged.remove(&(group, *index)));
+
+        for (index, _) in &replaced {
+            self.damaged.remove(&(group, *index));
+        }
         Ok(replaced)
     }
 
@@ -193,20 +197,15 @@ impl Wal {
                 probe("repair/wal-write-lacks-space");
                 return Ok(false);
             }
+
             wal.append(write)?;
             wal.try_sync().map(|()| true)
         })
     }
 
-    /// Switches to the newest file format, which stores all metadata twice. Releases that do not know
-    /// it cannot open the WAL afterwards. If the disk is too full for a new segment, the switch happens
-    /// with the next one.
-    pub fn raise_format(&mut self) -> Result<(), StorageError> {
-        self.raise_format_to(FORMAT)
-    }
-
-    /// Like `raise_format`, but goes no further than `format`. It never lowers the format.
-    #[doc(hidden)]
+    /// Switches to the file format `format`, unless the WAL already has a newer one. Releases that do
+    /// not know the format cannot open the WAL afterwards. If the disk is too full for a new segment,
+    /// the switch happens with the next one.
     pub fn raise_format_to(&mut self, format: u32) -> Result<(), StorageError> {
         assert!(format <= FORMAT, "there is no WAL format {format}");
         probe("upgrade/wal-format-raised");
@@ -243,11 +242,13 @@ impl Wal {
         if !current.is_damaged && current.format == self.format {
             return Ok(false);
         }
+
         // Do not make the new segment larger than the one that it replaces. This matters for a new
         // member, whose first segment is smaller than the configured size.
         let segment_bytes = current.length.min(self.options.segment_bytes);
         let options = super::WalOptions { segment_bytes, ..self.options };
         let length = segment_length(options, self.format, self.groups.len(), Need::default());
+
         self.try_sync()?;
         if !self.reserve_rotation(length)? {
             probe("repair/segment-replacement-lacks-space");
