@@ -125,7 +125,7 @@ where
         let call = Incoming { request: request.map(Body::new), message_bytes_max: 2 << 20 };
         Box::pin(async move {
             let method = uri.path().trim_start_matches("/etcdserverpb.KV/");
-            Ok(pb::kv_server::serve(&*floor, method, call).await)
+            Ok(pb::kv_server::serve(&*floor, method, call, &|_| Ok(())).await)
         })
     }
 }

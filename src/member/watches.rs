@@ -168,13 +168,9 @@ impl WatchRegistry {
     }
 
     /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
-    pub fn publish(&mut self, new: Events) {
-        self.publish_within(new, None);
-    }
-
-    /// Like `publish`, but with a hint for the case that `new` lacks its last events. `unreported` is
-    /// the key range of the missing events, so only the watchers of that range have to catch up
-    /// from the MVCC history. If it is `None`, all watchers have to.
+    ///
+    /// If `new` lacks its last events, `unreported` is their key range, so only the watchers of that
+    /// range have to catch up from the MVCC history. If it is `None`, all watchers have to.
     pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
         self.hub.begin_batch();
         if !new.has_leapt || unreported.is_some() {

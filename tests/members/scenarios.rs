@@ -4,7 +4,7 @@ use super::*;
 use quorate::kv::types::command::{AlarmAction, AlarmRequest};
 use quorate::kv::types::limits;
 use quorate::kv::types::reply::Reply;
-use quorate::kv::{Answer, Committed, KvAction, KvAnswer};
+use quorate::kv::{Answer, KvAction, KvAnswer, Response};
 
 /// Renews lease 5 through member `id`, or asks for its remaining time.
 fn ask_about_lease(cluster: &mut Cluster, id: NodeId, renew: bool) -> Result<Answer, ApiError> {
@@ -302,7 +302,7 @@ fn a_physical_compaction_is_answered_once_it_is_done() {
     let command = Command::Compact(CompactRequest { revision: 400, physical: true });
     let token = cluster.propose(id, ROOT, command);
     let answer = cluster.wait(token);
-    let Ok(Answer::Applied { response: Committed { reply: Reply::Compact, .. }, .. }) = answer
+    let Ok(Answer::Applied { response: Response { reply: Reply::Compact, .. }, .. }) = answer
     else {
         panic!("{answer:?}")
     };

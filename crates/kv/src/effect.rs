@@ -1,10 +1,9 @@
 //! The changes that applied commands report, and the etcd-specific outputs (effects) of the core
 //! and the apply worker.
 
-use super::mvcc::LeaseChange;
 use super::retention::Progress;
 use super::types::auth::TokenChange;
-use super::types::reply::Event;
+use super::types::reply::{Event, LeaseChange};
 use super::types::skipped::SkippedRevisions;
 use super::types::{GroupId, KeyRange, LogIndex};
 

@@ -153,8 +153,8 @@ pub(super) fn send(core: &mut Core, group: GroupId, to: NodeId, times: &LeaseTim
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::LeaseChange;
     use crate::types::LeaseId;
+    use crate::types::reply::LeaseChange;
 
     const ID: LeaseId = LeaseId(7);
     const TARGET: NodeId = NodeId(2);

@@ -11,8 +11,8 @@
 use super::lease_handover::{self, Clock, Handover};
 use super::lease_messages::{LeaseMessage, LeaseOutcome, LeaseTimes};
 use super::lessor::{Lessor, Renewal};
-use super::mvcc::LeaseChange;
 use super::types::command::LeaseLeader;
+use super::types::reply::LeaseChange;
 use super::types::{Command, GroupId, LeaseId, LogIndex, NodeId, Phase, RequestId, Term};
 use super::{Answer, Core, KvAnswer};
 use bytes::Bytes;

@@ -18,7 +18,7 @@
 //! attempt can no longer reach the log, and all entries that could contain that attempt have been
 //! applied.
 
-use super::mvcc::LeaseChange;
+use super::types::reply::LeaseChange;
 use super::types::{LeaseId, LogIndex};
 use quorate_raft::buggify;
 use std::collections::{BTreeMap, BTreeSet};

@@ -37,7 +37,3 @@ pub use aliases::{
 pub use effect::{Changes, Events, KvEffect};
 pub use extension::{KvConfig, KvExtension, KvGroup};
 pub use request::{AppliedCommand, Request, Response};
-
-// The names in release 0.2.
-#[doc(hidden)]
-pub use request::{AppliedCommand as Output, Response as Committed};

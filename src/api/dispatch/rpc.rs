@@ -297,48 +297,41 @@ impl Services {
 
         let call = Incoming { request, message_bytes_max };
         match rpc.service() {
-            "etcdserverpb.KV" => pb::kv_server::serve_metered(&self.kv, method, call, &meter).await,
+            "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call, &meter).await,
             "etcdserverpb.Watch" => {
-                pb::watch_server::serve_metered(&self.watch, method, call, &meter).await
+                pb::watch_server::serve(&self.watch, method, call, &meter).await
             }
             "etcdserverpb.Lease" => {
-                pb::lease_server::serve_metered(&self.lease, method, call, &meter).await
+                pb::lease_server::serve(&self.lease, method, call, &meter).await
             }
             "etcdserverpb.Cluster" => {
-                pb::cluster_server::serve_metered(&self.cluster, method, call, &meter).await
+                pb::cluster_server::serve(&self.cluster, method, call, &meter).await
             }
             "etcdserverpb.Maintenance" => {
-                pb::maintenance_server::serve_metered(&self.maintenance, method, call, &meter).await
+                pb::maintenance_server::serve(&self.maintenance, method, call, &meter).await
             }
-            "etcdserverpb.Auth" => {
-                pb::auth_server::serve_metered(&self.auth, method, call, &meter).await
-            }
-            "v3lockpb.Lock" => {
-                v3lockpb::lock_server::serve_metered(&self.lock, method, call, &meter).await
-            }
+            "etcdserverpb.Auth" => pb::auth_server::serve(&self.auth, method, call, &meter).await,
+            "v3lockpb.Lock" => v3lockpb::lock_server::serve(&self.lock, method, call, &meter).await,
             "v3electionpb.Election" => {
-                v3electionpb::election_server::serve_metered(&self.election, method, call, &meter)
-                    .await
+                v3electionpb::election_server::serve(&self.election, method, call, &meter).await
             }
             "grpc.health.v1.Health" => {
-                healthpb::health_server::serve_metered(&HealthService, method, call, &meter).await
+                healthpb::health_server::serve(&HealthService, method, call, &meter).await
             }
             "quorate.Keyspaces" => {
-                quorate::keyspaces_server::serve_metered(&self.keyspaces, method, call, &meter)
-                    .await
+                quorate::keyspaces_server::serve(&self.keyspaces, method, call, &meter).await
             }
             "quorate.Migration" => {
-                quorate::migration_server::serve_metered(&self.keyspaces, method, call, &meter)
-                    .await
+                quorate::migration_server::serve(&self.keyspaces, method, call, &meter).await
             }
             "quorate.Storage" => {
-                quorate::storage_server::serve_metered(&self.storage, method, call, &meter).await
+                quorate::storage_server::serve(&self.storage, method, call, &meter).await
             }
             "quorate.Members" => {
-                quorate::members_server::serve_metered(&self.cluster, method, call, &meter).await
+                quorate::members_server::serve(&self.cluster, method, call, &meter).await
             }
             "quorate.Upgrade" => {
-                quorate::upgrade_server::serve_metered(&self.upgrade, method, call, &meter).await
+                quorate::upgrade_server::serve(&self.upgrade, method, call, &meter).await
             }
             other => unreachable!("{other} is listed in RPCS and has no service"),
         }

@@ -11,7 +11,7 @@ use crate::api::rpc_table::{CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
 use crate::member::GroupStats;
 use crate::member::NodeHandle;
 use crate::member::handle::MemberStatus;
-pub use crate::telemetry::metrics::{Page, Type};
+use crate::telemetry::metrics::{Page, Type};
 use quorate_engine::runtime::readiness::Cause;
 use quorate_kv::types::command::AlarmKind;
 use quorate_kv::types::etcd_version::{API_VERSION, ETCD_VERSION};

@@ -4,5 +4,3 @@ pub(crate) mod chunk_stream;
 pub(crate) mod large_response;
 pub(crate) mod range_reads;
 pub mod step_stream;
-
-pub use quorate_etcd_api::encoding;

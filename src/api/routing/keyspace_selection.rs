@@ -24,8 +24,8 @@ use tonic::Status;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Request, header};
 
+pub use quorate_etcd_api::KEYSPACE_HEADER;
 pub use quorate_etcd_api::follower::connection::AS_ROOT_OF;
-pub use quorate_etcd_api::{KEYSPACE_HEADER, LEFT_OUT_HEADER, MISSING_HEADER};
 
 /// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.
 const GATEWAY_KEYSPACE_HEADER: &str = "grpc-metadata-quorate-keyspace";

@@ -33,7 +33,6 @@ const TOKEN_LETTERS: usize = 16;
 /// Anybody can send a name of any length.
 const LOGGED_NAME_BYTES: usize = 128;
 
-/// The default of `N` is the form that earlier releases had.
 pub(crate) struct AuthService {
     pub node: KeyspaceAccess,
     pub options: Arc<AuthOptions>,

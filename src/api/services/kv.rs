@@ -24,7 +24,6 @@ use quorate_kv::types::summary;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-/// The default of `N` is the form that earlier releases had.
 pub(crate) struct KvService {
     pub node: KeyspaceAccess,
 }

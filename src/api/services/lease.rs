@@ -19,7 +19,6 @@ use std::sync::Arc;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
 
-/// The default of `N` is the form that earlier releases had.
 pub(crate) struct LeaseService {
     pub node: KeyspaceAccess,
     pub options: Arc<AuthOptions>,

@@ -32,7 +32,7 @@ use quorate_kv::types::command::{
 };
 use quorate_kv::types::reply::{Event, EventKind, KeyValue, Reply, TxnReply};
 use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
-use quorate_kv::{Committed, mvcc};
+use quorate_kv::{Response, mvcc};
 use tonic::Status;
 
 /// TTL of the lease that is granted when the client supplies none, as in etcd.
@@ -69,7 +69,7 @@ impl Recipe {
         Some(header(&self.node, revision))
     }
 
-    async fn propose(&self, command: Command) -> Result<Committed, Status> {
+    async fn propose(&self, command: Command) -> Result<Response, Status> {
         let _permit = self.node.admit_growth(self.caller.is_some(), &command).await?;
         let caller = Login::caller_in(self.caller.as_ref(), &self.node.auth()).map_err(unknown)?;
         self.node.propose_as(caller.cloned(), command).await.map_err(unknown)
@@ -112,7 +112,7 @@ impl Recipe {
     }
 
     /// Commits a transaction. `complete` reads its ranges.
-    pub async fn commit(&self, txn: TxnRequest) -> Result<Committed, Status> {
+    pub async fn commit(&self, txn: TxnRequest) -> Result<Response, Status> {
         // Validate the transaction, because Proclaim uses a key that the client supplies, which may
         // be empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
@@ -120,7 +120,7 @@ impl Recipe {
     }
 
     /// Returns the reply of a committed transaction, and its revision.
-    pub async fn complete(&self, done: Committed) -> Result<(TxnReply, i64), Status> {
+    pub async fn complete(&self, done: Response) -> Result<(TxnReply, i64), Status> {
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
 
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();

@@ -22,7 +22,6 @@ use quorate_kv::types::reply::Reply;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
 
-/// The default of `N` is the form that earlier releases had.
 pub(crate) struct MaintenanceService {
     pub node: KeyspaceAccess,
 }

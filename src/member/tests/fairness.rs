@@ -2,7 +2,6 @@
 
 use super::runtime::{open_on_cores, started};
 use super::{lone_config, wait_until};
-use crate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use crate::api::services::access::KeyspaceAccess;
 use crate::api::services::snapshot;
 use crate::member::{NodeHandle, long_reads, start};
@@ -12,6 +11,7 @@ use quorate_engine::ClusterVersion;
 use quorate_engine::io::MemDisk;
 use quorate_engine::runtime::shared::{ExitReason, lock};
 use quorate_engine::workers::apply::ApplyWorkerJob;
+use quorate_etcd_api::LEFT_OUT_HEADER;
 use quorate_kv::mvcc::watch::{CreateRequest, WatchOut};
 use quorate_kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RequestOp, TxnRequest,

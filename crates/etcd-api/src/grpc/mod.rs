@@ -35,25 +35,13 @@ macro_rules! service {
 
             #[async_trait]
             pub trait $Service: Send + Sync {
-                // With a default, a later release can add an RPC.
-                $(async fn $one(&self, _request: Request<$One>) -> Outcome<$OneOut> {
-                    Err(tonic::Status::unimplemented($unary))
-                })*
+                $(async fn $one(&self, request: Request<$One>) -> Outcome<$OneOut>;)*
                 $(async fn $many(&self, request: Request<$Many>) -> Outcome<BoxStream<$ManyOut>>;)*
                 $(async fn $both(&self, request: Request<Streaming<$Both>>)
                     -> Outcome<BoxStream<$BothSent>>;)*
             }
 
             pub async fn serve(
-                service: &dyn $Service,
-                method: &str,
-                call: Incoming,
-            ) -> http::Response<tonic::body::Body> {
-                serve_metered(service, method, call, &|_| Ok(())).await
-            }
-
-            #[doc(hidden)]
-            pub async fn serve_metered(
                 service: &dyn $Service,
                 method: &str,
                 call: Incoming,

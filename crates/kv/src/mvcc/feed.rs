@@ -52,12 +52,8 @@ pub enum FeedEnd {
 }
 
 impl KeyspaceView {
-    /// Returns the events in revisions `from..=until` for the keys that `wanted` accepts, in order.
-    /// Stops early once it has scanned `records_max` records or collected `bytes_max` bytes of
-    /// events, but never in the middle of a revision.
-    ///
-    /// With `prev_kv`, events include previous values that are not compacted. Fails with
-    /// `Compacted` if `from` is below the compact revision.
+    /// Like `feed_within`, but without a limit on the size of one revision.
+    #[cfg(any(test, feature = "inside"))]
     pub fn feed(
         &self,
         from: i64,
@@ -72,7 +68,11 @@ impl KeyspaceView {
         Ok(self.feed_within(from, until, limits, prev_kv, &mut |key, _| wanted(key))?.0)
     }
 
-    /// Like `feed`, but in bounded memory. `wanted` also gets the revision of the change.
+    /// Returns the events in revisions `from..=until` for the changes whose key and revision `wanted`
+    /// accepts, in order. Stops early at one of the `limits`.
+    ///
+    /// With `prev_kv`, events include previous values that are not compacted. Fails with
+    /// `Compacted` if `from` is below the compact revision.
     #[doc(hidden)]
     pub fn feed_within(
         &self,

@@ -103,7 +103,6 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use crate::types::reply::LeaseChange;
 pub use apply::Applied;
 #[doc(hidden)]
 pub use check::total_ops_max;

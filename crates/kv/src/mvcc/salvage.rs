@@ -197,17 +197,8 @@ fn get_intact(
 
 impl Keyspace {
     /// Copies the intact data of the keyspace `group` from the store `from` to the store `into`.
-    /// Returns the new keyspace and a list of what was lost.
-    pub fn salvage(
-        group: GroupId,
-        from: &Store,
-        into: &Store,
-    ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
-        Keyspace::salvage_with(group, from, &[], into)
-    }
-
-    /// Like `salvage`, but takes damaged data from the stores of `others` where they have it.
-    #[doc(hidden)]
+    /// Damaged data is taken from the stores of `others` where they have it. Returns the new keyspace
+    /// and a list of what was lost.
     pub fn salvage_with(
         group: GroupId,
         from: &Store,

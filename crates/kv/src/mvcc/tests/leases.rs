@@ -1,6 +1,7 @@
 //! Tests of leases.
 
 use super::*;
+use crate::types::reply::LeaseChange;
 
 fn revoke(ids: &[i64], leader_term: Option<u64>) -> Command {
     let ids = ids.iter().copied().map(LeaseId).collect();

@@ -32,7 +32,7 @@ fn an_intact_version_outweighs_an_outdated_index_entry_whose_version_is_lost() {
 
     let from = Store::open(fixture.disk.clone(), Path::new(PATH), OPTIONS).unwrap();
     let into = Store::in_memory();
-    let (keyspace, losses) = Keyspace::salvage(GroupId::ROOT, &from, &into).unwrap();
+    let (keyspace, losses) = Keyspace::salvage_with(GroupId::ROOT, &from, &[], &into).unwrap();
     let request = RangeRequest { range: range("key", ""), ..all() };
     assert!(values(&keyspace.view().range(&request).unwrap().kvs) == [new], "{losses:?}");
     assert!(!losses.iter().any(|loss| matches!(loss, Loss::Key(key, _) if key == "key")));

@@ -588,11 +588,8 @@ impl Hub {
     /// Advances the hub to `revision` without publishing events. Called after a Raft snapshot was
     /// installed. Watchers catch up on the skipped revisions from the stored history, or are
     /// canceled if those revisions are compacted.
-    pub fn skip_to(&mut self, revision: i64) {
-        self.skip_changes(revision, None);
-    }
-
-    /// Like `skip_to`, but if `changed` is given, watchers of keys outside that range stay synced.
+    ///
+    /// If `changed` is given, watchers of keys outside that range stay synced.
     /// The range must include every key that the skipped revisions changed.
     #[doc(hidden)]
     pub fn skip_changes(&mut self, revision: i64, changed: Option<&KeyRange>) {
