@@ -176,15 +176,11 @@ impl<'a> Cluster<'a> {
 fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> {
     let mut refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> = BTreeMap::new();
     for member in responding {
-        let current = member.report.series("quorate_peer_refused");
-        let current = current.map(|series| {
-            (series.id("Remote"), series.label("by") == "remote", series.label("reason"))
-        });
-        // Release 0.2 exports only this reason.
-        let older = member.report.series("quorate_peer_initial_state_mismatch");
-        for (peer, by_peer, reason) in
-            current.chain(older.map(|series| (series.id("Remote"), false, "initial_state")))
-        {
+        for series in member.report.series("quorate_peer_refused") {
+            let peer = series.id("Remote");
+            let by_peer = series.label("by") == "remote";
+            let reason = series.label("reason");
+
             let is_left_out = match reason {
                 // Each side refuses the other. The one without a leader is left out.
                 "initial_state" | "cluster_id" | "forked" => !member.is_led(),

@@ -21,7 +21,7 @@ pub(super) fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
     let views = cluster.responding.iter().map(|member| (member, Unhealthy::of(member.report)));
     let best = views.max_by_key(|(view, unhealthy)| {
-        // Release 0.1 reports no keyspace health, and only a replica can report a missing leader.
+        // A member's metrics may be out of reach, and only a replica can report a missing leader.
         let has_details = view.report.keyspaces.is_some();
         let has_health = has_details || view.report.gauge(COUNT_METRIC).is_some();
         (view.is_led(), has_health, view.rank(), unhealthy.has(State::NoLeader), has_details)

@@ -49,7 +49,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
 /// Reports the operations that the root group records. Returns whether one is a member's removal.
 fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
-    // Release 0.2 does not export the operations, so prefer a newer member.
+    // The operations are known only from the metrics, so prefer a member that has served those.
     let observer = cluster.responding.iter().max_by_key(|member| {
         (member.serves(), member.report.gauge("quorate_cluster_id").is_some(), member.rank())
     });

@@ -299,7 +299,7 @@ fn fsync(member: &Member<'_>, found: &mut Diagnosis) {
             (slow >= SLOW_FSYNCS_MIN && slow * 100.0 > all)
                 .then(|| format!("{slow} of its last {all} WAL fsyncs took over {SLOW_FSYNC:?}"))
         }
-        // etcd and older releases export only the histogram.
+        // etcd exports only the histogram.
         None => report
             .p99("etcd_disk_wal_fsync_duration_seconds", None)
             .filter(|p99| *p99 > SLOW_FSYNC.as_secs_f64())

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
-use tonic::{Code, Request};
+use tonic::Request;
 
 impl KeyspacesService {
     /// Returns how long to wait for other members' statistics. The wait for a quorum is twice as long.
@@ -134,22 +134,11 @@ impl KeyspacesService {
         original: &Request<pb::KeyspaceStatusRequest>,
     ) -> Vec<pb::Keyspace> {
         let name = original.get_ref().name.clone();
-        let status = pb::KeyspaceStatusRequest { name: name.clone(), serializable: true };
+        let status = pb::KeyspaceStatusRequest { name, serializable: true };
         let (mut client, request) = self.forward_to(host, original, status);
-        match client.status(request).await {
-            Ok(reply) => reply.into_inner().keyspaces,
-            // The other member runs an older release that lacks the Status RPC, so use List.
-            Err(error) if error.code() == Code::Unimplemented => {
-                let (mut client, request) =
-                    self.forward_to(host, original, pb::KeyspaceListRequest { name });
-                client
-                    .list(request)
-                    .await
-                    .map(|response| response.into_inner().keyspaces)
-                    .unwrap_or_default()
-            }
-            Err(_) => Vec::new(),
-        }
+
+        let reply = client.status(request).await;
+        reply.map(|reply| reply.into_inner().keyspaces).unwrap_or_default()
     }
 }
 
