@@ -1,22 +1,21 @@
 //! Quorate: an etcd-v3-compatible, replicated, strongly consistent key-value store.
 //!
+//! This library is internal to the `quorate` program, and any release may change it.
+//!
 //! This package is the etcd server. It implements the `StateMachine` trait of `quorate-engine`, which
 //! supplies consensus, storage and the peer transport. The program around it, with its flags and
 //! tools, is the package `quorate-cli`. ARCHITECTURE.md explains the layout.
 //!
-//! The Cargo feature `inside` exposes internal items for tests, benchmarks and the simulator.
+//! The Cargo feature `inside` adds what only tests, benchmarks and the simulator need.
 
 pub mod api;
 pub mod member;
-#[doc(hidden)]
 pub mod migration;
-#[doc(hidden)]
 pub mod shell;
 pub mod startup;
 pub mod telemetry;
 
 pub use quorate_backup::{bbolt, continuous};
-#[doc(inline)]
 pub use quorate_kv as kv;
 
 /// Writes and restores snapshot files in etcd's format.

@@ -98,7 +98,6 @@ impl Front {
 
     /// Like `serve`, but without sockets or threads. The connections arrive from `port`, and `make` also
     /// gets the spawner of its client thread.
-    #[doc(hidden)]
     #[cfg(feature = "inside")]
     pub fn serve_on(
         io: &quorate_engine::io::Io,

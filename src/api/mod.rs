@@ -11,7 +11,6 @@
 pub mod admission;
 pub mod connection;
 mod console;
-#[doc(hidden)]
 pub mod diagnosis;
 pub mod dispatch;
 pub mod errors;
@@ -26,6 +25,5 @@ pub(crate) mod rpc_latency;
 pub mod rpc_table;
 pub mod services;
 
-#[doc(hidden)]
 pub use hyper_runtime::Spawner;
 pub use quorate_etcd_api::{convert, grpc, proto};

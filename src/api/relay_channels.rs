@@ -140,7 +140,6 @@ impl Relay {
     }
 
     /// Creates a relay whose channels use tunnels, and run their connections with `spawner`.
-    #[doc(hidden)]
     pub fn with_spawner(spawner: Spawner) -> Relay {
         Relay::new(Box::new(move |node, member| {
             let state = Arc::new(tokio::sync::Mutex::new(TunnelState::Closed));

@@ -209,7 +209,6 @@ fn can_rewrite(
 
 /// Like the check of rewrites in `admit_growth`, for the simulator's synchronous members.
 #[cfg(feature = "inside")]
-#[doc(hidden)]
 pub fn admits_rewrites(
     command: &Command,
     view: &KeyspaceView,

@@ -335,7 +335,6 @@ impl NodeHandle {
     }
 
     /// Returns whether the WAL has been waiting for a disk for over a second.
-    #[doc(hidden)]
     pub fn is_wal_stalled(&self) -> bool {
         self.disk_stalled_for(Resource::Wal).is_some()
     }

@@ -9,13 +9,11 @@ use std::sync::atomic::Ordering;
 
 impl NodeHandle {
     /// Sets the size of the store's cache.
-    #[doc(hidden)]
     pub fn resize_cache(&self, bytes: usize) {
         self.shared.state.send(ApplyWorkerJob::ResizeCache(bytes));
     }
 
     /// Sets the budgets for waiting writes, and for each keyspace's watch events.
-    #[doc(hidden)]
     pub fn resize_buffers(&self, waiting_bytes: usize, watch_bytes: usize) {
         self.shared.core.send(Action::LimitWaitingWrites(waiting_bytes));
         self.shared.frontend.watch_bytes_max.store(watch_bytes, Ordering::Relaxed);

@@ -37,7 +37,6 @@ impl NodeHandle {
 
     /// Prepares a stop: transfers leadership, and ends the streams that would never end by themselves.
     /// Other requests are still served.
-    #[doc(hidden)]
     pub fn drain(&self) {
         self.shared.core.send(Action::HandOver);
         _ = self.stop_state().draining.set(());
@@ -94,7 +93,6 @@ impl NodeHandle {
 impl Running {
     /// Runs the steps of a graceful stop. `clients_left` sends the clients elsewhere, and resolves once
     /// all their connections have closed. Afterwards, the caller should cut those that remain.
-    #[doc(hidden)]
     pub async fn drain_and_stop(&self, clients_left: impl Future<Output = ()>) {
         let node = &self.handle;
         let mut clients_left = pin!(clients_left);

@@ -61,17 +61,14 @@ impl WatchRegistry {
         self.hub.set_total_bytes_max(bytes);
     }
     /// Stops buffering large revisions. `take` then stops at each, until `take_large` is called.
-    #[doc(hidden)]
     pub fn defer_large_revisions(&mut self) {
         self.hub.defer_large_revisions();
     }
     /// Whether a large revision is next on the stream.
-    #[doc(hidden)]
     pub fn is_at_large(&self, id: StreamId) -> bool {
         self.hub.is_at_large(id)
     }
     /// Takes the large revision that is next on the stream, to be read from `view`.
-    #[doc(hidden)]
     pub fn take_large(&mut self, id: StreamId, view: &KeyspaceView) -> Option<LargeRevision> {
         self.hub.take_large(id, view)
     }
@@ -162,7 +159,6 @@ impl WatchRegistry {
         self.hub.wants_prev_kv()
     }
 
-    #[doc(hidden)]
     pub fn has_watchers(&self) -> bool {
         self.hub.has_watchers()
     }
@@ -206,7 +202,6 @@ impl WatchRegistry {
     }
 
     /// Begins a catch-up pass, unless no watcher can advance. It runs without this registry.
-    #[doc(hidden)]
     pub fn begin_pass(&mut self, view: &KeyspaceView) -> Option<Pass> {
         let pass = self.hub.begin_pass(view, self.catch_up_records);
         self.wake();
@@ -214,7 +209,6 @@ impl WatchRegistry {
     }
 
     /// Queues the events that `pass` has read.
-    #[doc(hidden)]
     pub fn end_pass(&mut self, pass: &mut Pass) {
         self.hub.end_pass(pass);
         self.wake();

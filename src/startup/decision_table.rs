@@ -11,7 +11,6 @@ use std::path::Path;
 
 /// What the server does at startup, given the files in its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Action {
     /// Recover the existing member.
     Serve,
@@ -26,7 +25,6 @@ pub enum Action {
 /// The reason why a start is refused, and the remedy. A refused start leaves the files unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}: {remedy}")]
-#[non_exhaustive]
 pub struct Refusal {
     pub kind: RefusalKind,
     pub cause: String,
@@ -34,7 +32,6 @@ pub struct Refusal {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum RefusalKind {
     /// Another process, Quorate or etcd, has the files locked.
     InUse,

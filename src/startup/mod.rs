@@ -28,7 +28,6 @@ mod tests;
 pub use decision_table::{Action, Refusal, RefusalKind};
 pub use force_new_cluster::force_new_cluster;
 pub use inspect::{CONVERTING, Location};
-#[doc(hidden)]
 pub use messages::explain;
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
 pub use quorate_engine::runtime::startup::Names;
@@ -46,7 +45,6 @@ use std::sync::Arc;
 
 /// Why a member did not start.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// The files do not belong to a single member, or are not where the options say.
     #[error(transparent)]
@@ -61,7 +59,6 @@ pub enum StartError {
     #[error("{0}")]
     Join(String),
     /// A running cluster has seen this member with another data directory.
-    #[doc(hidden)]
     #[error("{0}")]
     AlreadyBootstrapped(String),
     /// etcd's files could not be converted.
@@ -113,7 +110,6 @@ impl StartError {
 
 /// The action that a start would take, and the data directory that it would use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Plan {
     /// The data directory to use: `Location::data_dir` or `Location::fallback_data_dir`.
     pub data_dir: PathBuf,

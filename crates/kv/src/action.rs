@@ -11,16 +11,13 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub enum KvAction {
     /// A write from `Request::into_action`.
-    #[doc(hidden)]
     Propose(Unproposed),
     /// A client's keepalive for a lease or, if `renew` is false, its query for the remaining TTL.
     Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
     /// An alarm with which a standby fences this keyspace. Unlike a client's alarm, it is also proposed
     /// while the keyspace is suspended.
-    #[doc(hidden)]
     Fence { group: GroupId, token: Token, alarm: AlarmRequest },
     /// Keepalives for one or more leases. Several need cluster version 4, and get `KvAnswer::Renewed`.
-    #[doc(hidden)]
     Renew { group: GroupId, token: Token, leases: Arc<[LeaseId]> },
     /// The apply worker has computed the cost of a deletion.
     DeletionCounted(Box<Counting>),
@@ -32,7 +29,6 @@ pub enum KvAnswer {
     /// The answer to a keepalive. `ttl_seconds` is 0 if the lease does not exist.
     KeptAlive { ttl_seconds: i64 },
     /// The answer to several keepalives: the `ttl_seconds` of each.
-    #[doc(hidden)]
     Renewed(Vec<i64>),
     /// The answer to a TTL query. `remaining_seconds` is -1 if the lease does not exist.
     LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },

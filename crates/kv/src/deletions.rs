@@ -127,7 +127,6 @@ pub(super) fn count(
 
 impl Counting {
     /// Runs one step, and returns whether the count is complete.
-    #[doc(hidden)]
     pub fn advance(&mut self) -> Result<bool, StorageError> {
         let Some(mut counter) = self.unfinished.take() else { return Ok(true) };
         match counter.advance(buggify::limit("deletion-count", COUNTED_KEYS_MAX, 16)) {

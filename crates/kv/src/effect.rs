@@ -52,9 +52,7 @@ pub enum KvEffect {
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
     /// A keyspace that has a source, or had one before this batch, has a new view.
-    #[doc(hidden)]
     Followed(GroupId),
     /// A count that the frontend runs, because it may read the disk (`KvExtension::has_reader`).
-    #[doc(hidden)]
     Count(GroupId, Box<super::action::Counting>),
 }

@@ -50,7 +50,6 @@ pub struct KvExtension {
     pub(super) lease_ids: Prng,
     pub(super) deletions: Deletions,
     /// Whether the driver executes `KvEffect::Count`. Otherwise the apply worker counts.
-    #[doc(hidden)]
     pub has_reader: bool,
 }
 
@@ -96,7 +95,6 @@ impl Request {
     /// Returns the size of this request, if it has values that a `Compressor` should try. The cluster
     /// must have version 5. A request that exceeds `request_bytes_max` is left as it is, so that the core
     /// refuses it.
-    #[doc(hidden)]
     pub fn compressible_bytes(&self, request_bytes_max: usize) -> Option<usize> {
         let bytes_max = request_bytes_max.min(limits::COMPRESSED_COMMAND_BYTES_MAX);
         let value_bytes = self.command.value_bytes();
@@ -109,7 +107,6 @@ impl Request {
     }
 
     /// Compresses the values of a put or a txn at once, if that pays.
-    #[doc(hidden)]
     pub fn compress(&mut self, request_bytes_max: usize) {
         if self.compressible_bytes(request_bytes_max).is_some() {
             Compressor::default().finish(&mut self.command);
@@ -118,7 +115,6 @@ impl Request {
 
     /// Returns the action that proposes this request. The usual writes are encoded here, to spare the
     /// core's thread, which all keyspaces share.
-    #[doc(hidden)]
     pub fn into_action(mut self, group: GroupId, id: RequestId) -> Action<Keyspace> {
         let token = Token(id.seq);
         if !self.command.is_key_write() {

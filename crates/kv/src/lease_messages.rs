@@ -19,17 +19,14 @@ pub enum LeaseMessage {
     /// Asks the leader to renew a lease or, if `renew` is false, to report its remaining TTL.
     Request { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },
     /// Asks the leader to renew two or more leases.
-    #[doc(hidden)]
     Renew { group: GroupId, id: RequestId, leases: Arc<[LeaseId]> },
     /// The reply to the request `id`.
     Reply { group: GroupId, id: RequestId, outcome: LeaseOutcome },
     /// From a leader that its own transfer has deposed, to the transfer's target.
-    #[doc(hidden)]
     Times { group: GroupId, times: LeaseTimes },
 }
 
 /// The time that some leases had left when a leader began to transfer its leadership.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
     /// The term that has ended.
@@ -79,7 +76,6 @@ pub enum LeaseOutcome {
     /// The member that received the request could not confirm that it is still the leader.
     Unconfirmed,
     /// The TTL of each lease of a `LeaseMessage::Renew`, or 0 if it does not exist.
-    #[doc(hidden)]
     Renewed(Vec<i64>),
 }
 
@@ -101,7 +97,6 @@ const MORE_LEASES: u8 = 2;
 
 impl LeaseMessage {
     /// Returns the cluster version from which the message may be sent.
-    #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             LeaseMessage::Request { .. } => ClusterVersion::V1,

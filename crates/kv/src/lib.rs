@@ -1,6 +1,8 @@
 //! etcd's semantics, as a state machine of the engine. Like the engine's core, this code is
 //! synchronous and deterministic.
 //!
+//! This crate is internal to Quorate, and any release may change it.
+//!
 //! Each keyspace is one Raft group. [`mvcc::Keyspace`] is its state, and `machine` implements the
 //! engine's `StateMachine` trait for it. [`KvExtension`] adds what etcd does outside the log:
 //! admission checks, lease timers and automatic compaction.
@@ -23,13 +25,10 @@ mod machine;
 pub mod mvcc;
 mod request;
 mod retention;
-#[doc(hidden)]
 pub mod status;
 pub mod types;
 
-#[doc(hidden)]
-pub use action::Counting;
-pub use action::{KvAction, KvAnswer};
+pub use action::{Counting, KvAction, KvAnswer};
 pub use aliases::{
     Action, Answer, AppliedBatch, AppliedEntry, Applier, ApplyWorker, BootConfig, Core, Effect,
     Engine, Outcome,

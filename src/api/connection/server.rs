@@ -68,19 +68,16 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
 
     /// Returns whether the response to `path` is a stream of lines.
-    #[doc(hidden)]
     fn responds_in_lines(&self, _path: &str) -> bool {
         false
     }
 
     /// Returns the member's election timeout, from which the server derives its own waits.
-    #[doc(hidden)]
     fn election_timeout(&self) -> Duration {
         Duration::from_secs(1)
     }
 
     /// Returns whether this member gets less CPU time than it needs, unlike another one.
-    #[doc(hidden)]
     fn is_starved(&self) -> bool {
         false
     }
@@ -263,7 +260,6 @@ impl Server {
 
     /// Stops accepting connections, and waits until the open ones have finished their requests. An
     /// HTTP/2 client gets a GOAWAY frame, and sends its next requests elsewhere. Cancel-safe.
-    #[doc(hidden)]
     pub async fn drain(&mut self) {
         self.stops.iter().for_each(|stop| _ = stop.drain.set(()));
         for (_, ended) in self.threads.iter_mut().filter(|(_, ended)| !ended.is_terminated()) {

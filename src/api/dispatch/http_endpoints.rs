@@ -121,7 +121,6 @@ fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
     response.header(header::LOCATION, clean + &query).body(Body::empty()).ok()
 }
 
-#[doc(hidden)]
 pub async fn answer_json(front: Front, request: Request<Body>) -> Response<Body> {
     let provisional = request.extensions().get::<Provisional>().cloned();
     let rpc = |mut request: Request<Body>, in_flight| {

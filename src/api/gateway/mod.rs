@@ -29,7 +29,6 @@ mod routes;
 pub mod internals {
     pub use super::json::{from_message, to_message};
     pub use super::request::Requests;
-    #[doc(hidden)]
     pub use super::routes::PATHS;
 }
 

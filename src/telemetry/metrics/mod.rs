@@ -9,7 +9,6 @@ mod recent;
 pub(crate) mod refusals;
 mod text;
 
-#[doc(inline)]
 pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
 pub(crate) use text::{write_disk_stalls, write_outage, write_verdicts};

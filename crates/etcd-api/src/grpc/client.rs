@@ -63,7 +63,6 @@ pub fn stream<'a, In: Message + 'static, Out: Message + Default + 'static>(
 
 /// Returns requests that do not end before the guard is dropped. etcd's gRPC proxy answers nothing more
 /// once they have ended, and HTTP/2 keeps a stream open at the server until they do.
-#[doc(hidden)]
 pub fn held_open<T: Send + 'static>(
     requests: Vec<T>,
 ) -> (Pin<Box<dyn Stream<Item = T> + Send>>, oneshot::Sender<()>) {

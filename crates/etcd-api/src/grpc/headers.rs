@@ -15,7 +15,6 @@ pub fn first<'a>(headers: &'a HeaderMap, name: &'a str) -> Option<&'a HeaderValu
 }
 
 /// Returns the time that the client allows for a call, or `None` if it has stated none that is valid.
-#[doc(hidden)]
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
     parse_timeout(first(headers, "grpc-timeout")?.to_str().ok()?)
 }

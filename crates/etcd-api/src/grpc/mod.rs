@@ -9,12 +9,9 @@
 
 pub mod client;
 mod codec;
-#[doc(hidden)]
 pub mod headers;
-#[doc(hidden)]
 pub mod raw_chunks;
 pub mod server;
-#[doc(hidden)]
 pub mod txn_size;
 mod unary_fast_path;
 

@@ -16,7 +16,6 @@ use tonic::body::Body;
 
 /// A request extension through which the response stream sends chunks.
 #[derive(Clone, Default)]
-#[doc(hidden)]
 pub struct RawChunks(Arc<Mutex<Option<Bytes>>>);
 
 impl RawChunks {

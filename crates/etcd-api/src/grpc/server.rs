@@ -83,7 +83,6 @@ impl Incoming {
 }
 
 /// Receives the size of a request's message, and may refuse the request.
-#[doc(hidden)]
 pub type MessageMeter<'a> = &'a (dyn Fn(usize) -> Result<(), Status> + Sync);
 
 pub fn received<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {

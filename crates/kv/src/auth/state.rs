@@ -341,7 +341,6 @@ impl AuthState {
     }
 
     /// Gives each user the password that it has in `other`, or none.
-    #[doc(hidden)]
     pub fn with_passwords(mut self, other: &AuthState) -> AuthState {
         for (name, user) in &mut self.users {
             let hash = other.user(name).and_then(|user| user.password_hash.clone());

@@ -10,7 +10,6 @@ pub mod command;
 mod key_range;
 mod lease_id;
 pub mod load;
-#[doc(hidden)]
 pub mod migration;
 #[cfg(test)]
 mod tests;

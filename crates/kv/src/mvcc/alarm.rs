@@ -66,7 +66,6 @@ impl Write<'_> {
 
 impl KeyspaceView {
     /// Returns the error with which the raised alarms reject `command`, if any.
-    #[doc(hidden)]
     pub fn refused_by_alarm(&self, command: &Command) -> Option<ApiError> {
         refused(self.raised_alarms(), command)
     }

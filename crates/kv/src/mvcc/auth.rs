@@ -126,7 +126,6 @@ impl Keyspace {
 
 impl KeyspaceView {
     /// See `check_command`.
-    #[doc(hidden)]
     pub fn permits(
         &self,
         caller: Option<&Caller>,
@@ -137,7 +136,6 @@ impl KeyspaceView {
 
     /// Returns those of `leases` with a key to which `caller` lacks the access `need`. The IDs must be
     /// distinct, and ascend as unsigned numbers.
-    #[doc(hidden)]
     pub fn refused_leases(
         &self,
         caller: Option<&Caller>,

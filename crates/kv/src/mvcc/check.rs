@@ -109,7 +109,6 @@ fn check_key(key: &[u8]) -> Result<(), ApiError> {
     if key.is_empty() { Err(ApiError::EmptyKey) } else { Ok(()) }
 }
 
-#[doc(hidden)]
 pub fn total_ops_max(ops_max: usize) -> usize {
     ops_max.max(TXN_OPS_DEFAULT).saturating_mul(TXN_OPS_DEFAULT)
 }

@@ -90,7 +90,6 @@ impl Keyspace {
 
     /// Passes each version in the history to `visit`: its revision, the value's length, the value
     /// unless it is compressed, the bytes saved, and whether the conversion has reached it.
-    #[doc(hidden)]
     #[cfg(any(test, feature = "inside"))]
     pub fn visit_values(
         &self,

@@ -32,7 +32,6 @@ pub struct Feed {
 
 /// When a read of the feed stops.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct FeedLimits {
     /// It stops at the end of a revision once it has scanned this many records.
     pub records: usize,
@@ -44,7 +43,6 @@ pub struct FeedLimits {
 
 /// Why a read of the feed stopped.
 #[derive(Debug)]
-#[doc(hidden)]
 pub enum FeedEnd {
     BetweenRevisions,
     /// The events of revision `Feed::next` exceeded their limit at this key.
@@ -73,7 +71,6 @@ impl KeyspaceView {
     ///
     /// With `prev_kv`, events include previous values that are not compacted. Fails with
     /// `Compacted` if `from` is below the compact revision.
-    #[doc(hidden)]
     pub fn feed_within(
         &self,
         from: i64,
@@ -201,7 +198,6 @@ fn flush(feed: &mut Feed, revision: i64, events: &mut Vec<Event>) {
 }
 
 /// Returns the approximate size of an event in bytes, for buffer accounting.
-#[doc(hidden)]
 pub fn event_bytes(event: &Event) -> usize {
     let kv = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
     32 + kv(&event.kv) + event.prev_kv.as_ref().map_or(0, kv)

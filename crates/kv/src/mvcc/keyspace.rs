@@ -350,7 +350,6 @@ impl Keyspace {
     }
     /// Sets whether this member may have a watcher of the keyspace, as is assumed by default. If not, the
     /// event of a compressed value has only its length, and must not be published.
-    #[doc(hidden)]
     pub fn set_watched(&mut self, is_watched: bool) {
         self.is_watched = is_watched;
     }

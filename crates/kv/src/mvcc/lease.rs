@@ -74,7 +74,6 @@ pub struct LeaseKeysRead {
     cursor: Cursor,
     keys: Vec<Bytes>,
     /// The memory that `keys` takes.
-    #[doc(hidden)]
     pub held_bytes: usize,
 }
 
@@ -135,7 +134,6 @@ impl KeyspaceView {
 
     /// Returns up to `count` leases in the order in which they are stored. `last` is the last one of
     /// the previous call.
-    #[doc(hidden)]
     pub fn leases_after(
         &self,
         last: Option<LeaseId>,

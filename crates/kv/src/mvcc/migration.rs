@@ -35,7 +35,6 @@ impl Keyspace {
     }
 
     /// Returns whether another cluster decides, or last decided, this keyspace's contents.
-    #[doc(hidden)]
     pub fn has_source(&self) -> bool {
         self.migration.as_ref().is_some_and(|migration| !migration.stage.has_taken_over())
     }

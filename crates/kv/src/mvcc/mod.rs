@@ -104,10 +104,9 @@ mod write;
 mod tests;
 
 pub use apply::Applied;
-#[doc(hidden)]
-pub use check::total_ops_max;
-pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
-#[doc(hidden)]
+pub use check::{
+    check_delete, check_put, check_range, check_txn, is_read_only, quota_cost, total_ops_max,
+};
 pub use compression::Compressor;
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
@@ -115,9 +114,7 @@ pub use deferred_range::DeferredRange;
 pub(crate) use delete_cost::DeleteCounter;
 pub use delete_cost::{DeleteCost, Deletion};
 pub use error::ReadError;
-pub use feed::{Feed, FeedRevision};
-#[doc(hidden)]
-pub use feed::{FeedEnd, FeedLimits, event_bytes};
+pub use feed::{Feed, FeedEnd, FeedLimits, FeedRevision, event_bytes};
 #[cfg(any(test, feature = "inside"))]
 pub use fuzz::fuzz_record;
 pub use hash::{HashKv, HashRead};
@@ -128,16 +125,13 @@ pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
 pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
-#[doc(hidden)]
 pub use replica::History;
 pub use salvage::Loss;
-#[doc(hidden)]
 pub use scan_cost::Scans;
 pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
 pub use view::KeyspaceView;
-#[doc(hidden)]
 pub use work::{is_simple_write, long_keys, rewritten_keys};
 
 use super::auth::AuthState;

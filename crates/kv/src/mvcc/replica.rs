@@ -243,7 +243,6 @@ impl Keyspace {
 
 /// Reads a keyspace's history in revision order.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct History {
     view: KeyspaceView,
     cursor: Cursor,

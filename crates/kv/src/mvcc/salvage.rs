@@ -34,7 +34,6 @@ const LEASE_TTL_SECONDS: i64 = 3600;
 
 /// Something that a salvaged keyspace lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Loss {
     /// This key is lost. Its latest value was written at this revision.
     Key(Bytes, i64),

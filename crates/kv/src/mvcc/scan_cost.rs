@@ -19,7 +19,6 @@ const UNMEASURED_VALUES: usize = 2;
 
 /// The ranges that a command may scan in either branch, each with whether its values are read.
 #[derive(Clone, Debug, Default)]
-#[doc(hidden)]
 pub struct Scans(Vec<(KeyRange, bool)>);
 
 impl Scans {
@@ -68,7 +67,6 @@ impl Scans {
 
 /// An incremental measurement of `Scans`.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct ScanCost {
     view: KeyspaceView,
     remaining: Scans,

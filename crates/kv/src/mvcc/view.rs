@@ -164,25 +164,21 @@ impl KeyspaceView {
     }
 
     /// Returns the keyspace's migration, even if it has finished.
-    #[doc(hidden)]
     pub fn migration(&self) -> Option<&Arc<Migration>> {
         self.0.migration.as_ref()
     }
 
     /// Returns the keyspace's migration, unless the keyspace decides its own writes.
-    #[doc(hidden)]
     pub fn source(&self) -> Option<&Arc<Migration>> {
         self.migration().filter(|migration| !migration.stage.has_taken_over())
     }
 
     /// Returns whether the keys are partly copied from a source, and so must not be read.
-    #[doc(hidden)]
     pub fn is_copying(&self) -> bool {
         self.migration().is_some_and(|migration| migration.stage.copy().is_some())
     }
 
     /// Returns whether the keyspace has any version of `key`, even a deletion.
-    #[doc(hidden)]
     pub fn has_version_of(&self, key: &[u8]) -> Result<bool, StorageError> {
         Ok(self.reads().by_key.get(key)?.is_some())
     }
@@ -249,7 +245,6 @@ impl KeyspaceView {
     }
     /// Returns the size that the keyspace would have in the store without compression. Before cluster
     /// version 3 this equals `bytes`, and it is too low while the history is being converted.
-    #[doc(hidden)]
     pub fn uncompressed_bytes(&self) -> u64 {
         self.0.bytes.saturating_add(self.0.saved_bytes)
     }

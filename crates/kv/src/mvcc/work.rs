@@ -95,7 +95,6 @@ impl Estimate<'_> {
 impl Keyspace {
     /// Returns whether `command` may take more than `budget` units of work. Finding that out takes
     /// no more than that.
-    #[doc(hidden)]
     pub fn is_large(&self, command: &Command, budget: usize) -> Result<bool, StorageError> {
         let mut estimate = Estimate { keyspace: self, budget, units: 0, writes: 0, values: 0 };
         match command {
@@ -145,7 +144,6 @@ impl Keyspace {
 
 /// Returns whether `command` writes at most one key, and applying it needs no stored value. The writes
 /// of Kubernetes are of this kind.
-#[doc(hidden)]
 pub fn is_simple_write(command: &Command) -> bool {
     let is_simple_put = |put: &PutRequest| !put.prev_kv && !put.ignore_value;
     let is_simple_delete =
@@ -173,13 +171,11 @@ pub fn is_simple_write(command: &Command) -> bool {
 }
 
 /// Returns the keys whose stored values `command` may write again (`ignore_value`).
-#[doc(hidden)]
 pub fn rewritten_keys(command: &Command) -> Vec<Bytes> {
     keys_of_puts(command, |put| put.ignore_value)
 }
 
 /// Returns the keys that `command` may put, and that are long enough to share too long a prefix.
-#[doc(hidden)]
 pub fn long_keys(command: &Command) -> Vec<Bytes> {
     keys_of_puts(command, |put| put.key.len() > SHARED_PREFIX_BYTES_MAX)
 }
@@ -210,7 +206,6 @@ fn keys_of_puts(command: &Command, is_wanted: fn(&PutRequest) -> bool) -> Vec<By
 
 impl KeyspaceView {
     /// Returns whether adding `keys`, a result of `long_keys`, would exceed `SHARED_PREFIX_BYTES_MAX`.
-    #[doc(hidden)]
     pub fn would_share_long_prefix(&self, keys: &[Bytes]) -> Result<bool, StorageError> {
         let index = &self.reads().by_key;
         if index.bytes() <= SMALL_INDEX_BYTES {
@@ -234,7 +229,6 @@ impl KeyspaceView {
     }
 
     /// Returns the size of the latest version of `key` in bytes, as it is stored and uncompressed.
-    #[doc(hidden)]
     pub fn version_bytes(&self, key: Bytes) -> Result<(u64, u64), StorageError> {
         let Some(item) = self.reads().by_key.get(&key)? else { return Ok((0, 0)) };
         let latest = Record::decode_index_entry(key, item.value)?;

@@ -94,10 +94,8 @@ pub enum Command {
     Alarm(AlarmRequest),
     Auth(AuthCommand),
     Load(Box<LoadChunk>),
-    #[doc(hidden)]
     Migration(Box<MigrationCommand>),
     /// A put or a txn whose values the proposing member has compressed (`compressed`).
-    #[doc(hidden)]
     Compressed(Box<Command>),
     /// Advances the revision to `target`, if a restore has left the keyspace waiting for that.
     SkipRevisions {
@@ -142,7 +140,6 @@ impl Command {
         }
     }
 
-    #[doc(hidden)]
     pub fn is_key_write(&self) -> bool {
         self.key_write().is_some()
     }

@@ -181,10 +181,8 @@ pub enum ApiError {
     /// A step of a migration does not fit the keyspace's current state.
     Superseded,
     /// The source's answer to a forwarded request, which the client gets unchanged.
-    #[doc(hidden)]
     FromSource { code: i32, text: String },
     /// The source has applied a forwarded write, but this member has no memory for the response.
-    #[doc(hidden)]
     ResponseDropped,
 }
 

@@ -14,7 +14,6 @@ pub const TXN_DEPTH_MAX: usize = 32;
 /// etcd's largest TTL, in seconds.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// Maximum number of leases in one request to the core, or one message to the leader.
-#[doc(hidden)]
 pub const RENEWAL_BATCH_MAX: usize = 1_024;
 /// Maximum event bytes buffered for one watch stream. Beyond it, the stream's watchers become
 /// unsynced and catch up from the stored history.
@@ -48,11 +47,9 @@ pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
 pub const WATCHERS_MAX: usize = 262_144;
 /// A keyspace's uncompressed size may be this many times its quota. Kubernetes objects, JSON and
 /// text compress by far less.
-#[doc(hidden)]
 pub const UNCOMPRESSED_QUOTAS_MAX: u64 = 100;
 /// In a large key index, two keys may share a prefix of at most this size. Inner nodes hold such
 /// prefixes, and a write copies one node on each level.
-#[doc(hidden)]
 pub const SHARED_PREFIX_BYTES_MAX: usize = 256 << 10;
 /// A key index of at most this size has too few levels for shared prefixes to matter.
 pub(crate) const SMALL_INDEX_BYTES: u64 = 8 << 20;
@@ -71,5 +68,4 @@ pub(crate) const COMPRESSED_COMMAND_BYTES_MAX: usize = 16 << 20;
 pub(crate) const EXPANSION_MAX: usize = 32;
 
 /// Bytes of values that are compressed in about one time slice.
-#[doc(hidden)]
 pub const COMPRESSION_STEP_BYTES: usize = 128 << 10;

@@ -59,7 +59,6 @@ impl Version {
 
     /// Whether the fields agree with each other. A backup file is untrusted, so every restore
     /// checks this before it stores a version.
-    #[doc(hidden)]
     pub fn is_consistent(&self) -> bool {
         // A version with an empty key marks the revision that a recovery has skipped to. Like a
         // tombstone, it is invisible to clients, so no lease can hold it.

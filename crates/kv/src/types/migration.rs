@@ -393,7 +393,6 @@ pub enum Step {
 
 impl Step {
     /// Returns the key versions that the step stores.
-    #[doc(hidden)]
     pub fn versions(&self) -> &[Version] {
         match self {
             Step::Revisions { versions, .. } | Step::Versions { versions, .. } => versions,
@@ -402,7 +401,6 @@ impl Step {
     }
 
     /// Returns whether the step changes keys or leases.
-    #[doc(hidden)]
     pub fn changes_data(&self) -> bool {
         self.has_no_events()
             || matches!(self, Step::Revisions { .. } | Step::Leases { .. } | Step::Compact { .. })

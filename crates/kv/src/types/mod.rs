@@ -13,7 +13,6 @@ mod ids;
 pub mod keyspace;
 pub mod limits;
 pub mod load;
-#[doc(hidden)]
 pub mod migration;
 pub mod range;
 pub mod reply;

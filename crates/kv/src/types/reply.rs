@@ -74,7 +74,6 @@ pub struct TxnReply {
 impl KeyValue {
     /// Whether this stands for the `prev_kv` of a put in a txn, which is read after the txn.
     /// `TxnReply::fill` replaces it. No real key is empty.
-    #[doc(hidden)]
     pub fn is_placeholder(&self) -> bool {
         self.key.is_empty()
     }
@@ -91,7 +90,6 @@ impl DeleteRangeReply {
 
 impl TxnReply {
     /// Returns the approximate memory that the reply takes.
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         let bytes = |op: &ReplyOp| match op {
             ReplyOp::Put { reply, .. } => data_bytes(reply.prev_kv.as_slice()),
@@ -164,7 +162,6 @@ fn data_bytes(kvs: &[KeyValue]) -> usize {
 
 impl Reply {
     /// Returns the approximate memory that the reply's contents take.
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         match self {
             Reply::Put(reply) => data_bytes(reply.prev_kv.as_slice()),
@@ -217,6 +214,5 @@ pub enum LeaseChange {
         remaining_seconds: i64,
     },
     /// Whether the keyspace follows another cluster from now on, which then expires the leases.
-    #[doc(hidden)]
     HasSource(bool),
 }

@@ -9,7 +9,6 @@ use quorate_engine::codec::varint::{put_varint, varint_len};
 
 /// Compresses the values of one write in steps.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Compressor {
     /// The frame of each value so far, or `None` if the value is logged as it is.
     frames: Vec<Option<Vec<u8>>>,
@@ -71,7 +70,6 @@ impl Compressor {
 
 impl Command {
     /// Returns whether every frame in this command yields a value of its stated length.
-    #[doc(hidden)]
     pub fn has_valid_frames(&self) -> bool {
         let Command::Compressed(write) = self else { return true };
         write.all_values(|logged| original(logged).is_some())
@@ -82,7 +80,6 @@ impl Command {
     /// # Panics
     ///
     /// Panics if a frame is invalid.
-    #[doc(hidden)]
     #[cfg(any(test, feature = "inside"))]
     pub fn decompressed(self) -> Command {
         let Command::Compressed(write) = self else { return self };

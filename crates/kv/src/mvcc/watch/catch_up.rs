@@ -43,7 +43,6 @@ impl Hub {
 
     /// Cancels the watchers whose next revision is compacted, and chooses those of the next pass.
     /// Returns `None` if no watcher can advance.
-    #[doc(hidden)]
     pub fn begin_pass(&mut self, view: &KeyspaceView, records_max: usize) -> Option<Pass> {
         self.skipped = view.skipped().clone();
         self.cancel_within(i64::MIN..self.skipped.first_unskipped(view.compact_revision()));
@@ -114,7 +113,6 @@ impl Hub {
     }
 
     /// Queues the events that `pass` has read.
-    #[doc(hidden)]
     pub fn end_pass(&mut self, pass: &mut Pass) {
         let (recent, _) = self.recent.take().unwrap_or_default();
         for share in pass.shares.drain(..) {
@@ -159,7 +157,6 @@ impl Hub {
     }
 
     /// Returns whether the stream has unsynced watchers, and space for their events.
-    #[doc(hidden)]
     pub fn wants_pass(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| self.has_capacity(stream))
     }

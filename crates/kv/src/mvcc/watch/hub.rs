@@ -283,7 +283,6 @@ impl Hub {
         self.prev_kv_watchers > 0
     }
 
-    #[doc(hidden)]
     pub fn has_watchers(&self) -> bool {
         !self.watchers.is_empty()
     }
@@ -504,7 +503,6 @@ impl Hub {
     }
 
     /// Limits the work of the following calls of `publish` to `BATCH_MATCHES_MAX`.
-    #[doc(hidden)]
     pub fn begin_batch(&mut self) {
         self.matches_left = buggify::limit("watch-matches", BATCH_MATCHES_MAX, 8);
     }
@@ -591,7 +589,6 @@ impl Hub {
     ///
     /// If `changed` is given, watchers of keys outside that range stay synced.
     /// The range must include every key that the skipped revisions changed.
-    #[doc(hidden)]
     pub fn skip_changes(&mut self, revision: i64, changed: Option<&KeyRange>) {
         let is_affected = |watched: &KeyRange| {
             changed.is_none_or(|range| range.contains(&watched.key) || watched.contains(&range.key))

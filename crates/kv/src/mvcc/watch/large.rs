@@ -17,21 +17,16 @@ use crate::types::reply::Event;
 use crate::types::{Revision, StorageError};
 
 /// One watcher's events of one revision, which have yet to be read from the stored history.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct LargeRevision {
-    #[doc(hidden)]
     pub request: CreateRequest,
-    #[doc(hidden)]
     pub revision: i64,
     /// The revision for the response header.
-    #[doc(hidden)]
     pub header: i64,
     compact_revision: i64,
 }
 
 impl LargeRevision {
-    #[doc(hidden)]
     pub fn new(request: CreateRequest, revision: i64, view: &KeyspaceView) -> LargeRevision {
         LargeRevision {
             request,
@@ -43,7 +38,6 @@ impl LargeRevision {
 
     /// Whether a newer view yields the same events as the first. A compaction at the revision itself
     /// removes the previous values.
-    #[doc(hidden)]
     pub fn is_intact_in(&self, view: &KeyspaceView) -> bool {
         view.compact_revision() < self.revision || view.compact_revision() == self.compact_revision
     }
@@ -51,7 +45,6 @@ impl LargeRevision {
     /// Passes the events from sub revision `next` on to `take`, and advances `next` past each one that
     /// it accepts. Returns `None` after `budget` units of work. Otherwise returns true at the end of the
     /// revision, and false if `take` has declined an event.
-    #[doc(hidden)]
     pub fn scan(
         &self,
         view: &KeyspaceView,
@@ -88,7 +81,6 @@ impl LargeRevision {
     }
 
     /// Returns a message with `events`, or `None` if there are none.
-    #[doc(hidden)]
     pub fn message(&self, events: Vec<Event>) -> Option<WatchOut> {
         let CreateRequest { watch_id, prev_kv, fragment, .. } = self.request;
         (!events.is_empty()).then(|| {
@@ -117,7 +109,6 @@ impl LargeRevision {
 
 impl Hub {
     /// Stops buffering large revisions. `take` then stops at each, until `take_large` is called.
-    #[doc(hidden)]
     pub fn defer_large_revisions(&mut self) {
         self.defers_large = true;
     }
@@ -138,7 +129,6 @@ impl Hub {
         self.announce(id);
     }
 
-    #[doc(hidden)]
     pub fn is_at_large(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|stream| stream.is_at_marker())
     }
@@ -146,7 +136,6 @@ impl Hub {
     /// Takes the large revision that is next on a stream. The caller must read its events from `view`,
     /// and send them before the stream's later messages. Returns `None` if the watcher is gone, or if
     /// `view` lacks the revision.
-    #[doc(hidden)]
     pub fn take_large(&mut self, id: StreamId, view: &KeyspaceView) -> Option<LargeRevision> {
         let stream = self.streams.get_mut(&id).filter(|stream| stream.is_at_marker())?;
         let marker = stream.markers.pop_front()?;
@@ -170,7 +159,6 @@ impl Hub {
     }
 
     /// Adds the events of a large revision to `HubCounts::events_sent`.
-    #[doc(hidden)]
     pub fn count_sent(&mut self, events: u64) {
         self.events_sent += events;
     }

@@ -46,11 +46,8 @@ mod pass;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use handover::StreamState;
 pub use hub::{Hub, HubCounts};
-#[doc(hidden)]
 pub use large::LargeRevision;
 pub use messages::{CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal};
-#[doc(hidden)]
 pub use pass::Pass;

@@ -29,7 +29,6 @@ pub(super) struct Share {
 }
 
 /// A catch-up pass between `Hub::begin_pass` and `Hub::end_pass`.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Pass {
     read: FeedRead,
