@@ -12,6 +12,7 @@ use quorate_engine::types::health::Resource;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_kv::types::command::{AlarmKind, RangeRequest};
 use quorate_kv::types::{ApiError, KeyRange};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use tonic::Status;
@@ -59,15 +60,14 @@ impl Checks {
     }
 }
 
-/// A query string of `name=value` pairs. The names and values used here never need
-/// percent-decoding.
+/// The query string of a request's URL.
 #[derive(Clone, Copy)]
 pub struct Query<'a>(pub &'a str);
 
 impl<'a> Query<'a> {
-    fn values(self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        pairs.filter(move |(n, _)| *n == name).map(|(_, value)| value)
+    fn values(self, name: &'a str) -> impl Iterator<Item = Cow<'a, str>> {
+        let pairs = form_urlencoded::parse(self.0.as_bytes());
+        pairs.filter(move |(key, _)| key == name).map(|(_, value)| value)
     }
     fn has(self, name: &'a str) -> bool {
         self.values(name).next().is_some()
@@ -135,7 +135,7 @@ fn alarms(node: &NodeHandle, serializable: bool) -> Vec<AlarmKind> {
 
 /// Serves `/health`, which reports one overall result as JSON.
 pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> CheckResponse {
-    let serializable = query.values("serializable").next() == Some("true");
+    let serializable = query.values("serializable").next().is_some_and(|value| value == "true");
     let alarm = alarms(node, serializable)
         .into_iter()
         .map(|kind| kind.name())
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn queries() {
-        let query = Query("exclude=NOSPACE&verbose&exclude=CORRUPT");
+        let query = Query("exclude=NOSPACE&verbose&exclude=C%4FRRUPT");
         assert_eq!(query.values("exclude").collect::<Vec<_>>(), ["NOSPACE", "CORRUPT"]);
         assert!(query.has("verbose") && !query.has("serializable"));
     }

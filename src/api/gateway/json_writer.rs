@@ -5,8 +5,11 @@
 //! writes fields in the order of their numbers. And it keeps the elements of a repeated field
 //! together.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Buf as _, BytesMut};
+use prost::encoding::decode_varint;
 use prost_reflect::{Kind, MessageDescriptor};
+use quorate_engine::codec::varint::VARINT_BYTES_MAX;
 use std::io::Write as _;
 use tonic::Status;
 
@@ -60,7 +63,7 @@ impl Writer {
             if let Some(left) = self.value_left {
                 // Base64 encodes three bytes at a time.
                 let len = if bytes.len() >= left { left } else { bytes.len() / 3 * 3 };
-                base64(&bytes[..len], &mut self.text);
+                self.text.extend_from_slice(BASE64_STANDARD.encode(&bytes[..len]).as_bytes());
                 bytes.advance(len);
                 self.value_left = (len < left).then_some(left - len);
                 if len < left {
@@ -163,26 +166,11 @@ fn malformed() -> Status {
 
 /// Decodes a varint. Returns its value and its length in bytes, or `None` if it is incomplete.
 fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, Status> {
-    let mut value = 0;
-    for (at, byte) in bytes.iter().take(10).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * at);
-        if byte & 0x80 == 0 {
-            return Ok(Some((value, at + 1)));
-        }
-    }
-    if bytes.len() < 10 { Ok(None) } else { Err(malformed()) }
-}
-
-fn base64(bytes: &[u8], text: &mut Vec<u8>) {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    text.reserve(bytes.len().div_ceil(3) * 4);
-    for three in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(three.get(at).copied().unwrap_or(0));
-        let word = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for at in 0..4 {
-            let digit = DIGITS[(word >> (18 - 6 * at)) as usize & 63];
-            text.push(if at <= three.len() { digit } else { b'=' });
-        }
+    let mut rest = bytes;
+    match decode_varint(&mut rest) {
+        Ok(value) => Ok(Some((value, bytes.len() - rest.len()))),
+        Err(_) if bytes.len() < VARINT_BYTES_MAX => Ok(None),
+        Err(_) => Err(malformed()),
     }
 }
 
@@ -238,6 +226,7 @@ mod tests {
         }
         let found: serde_json::Value = serde_json::from_str(&whole).expect("JSON");
         assert_eq!(found["responses"][2]["response_range"]["count"], "9");
+        assert_eq!(found["responses"][0]["response_range"]["kvs"][2]["key"], "a2s=");
         assert_eq!(found["responses"][0]["response_range"]["kvs"][2]["mod_revision"], "-5");
     }
 

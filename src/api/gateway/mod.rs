@@ -37,6 +37,7 @@ use crate::api::rpc_table::{Kind, RPCS};
 use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::Frame;
+use http_body_util::Full;
 use request::Requests;
 pub(crate) use response::error_line;
 use routes::Route;
@@ -91,7 +92,7 @@ pub(super) async fn call_rpc<F: Future<Output = Response<TonicBody>>>(
         // message is ignored.
         (_, first) => {
             drop(requests);
-            TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY))))
+            TonicBody::new(Full::new(first.unwrap_or(request::EMPTY)))
         }
     };
     let response =
@@ -130,27 +131,6 @@ fn grpc_request(route: &Route, client_headers: &HeaderMap, body: TonicBody) -> R
     }
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     request
-}
-
-/// A body that consists of a single chunk.
-struct Once(Option<Bytes>);
-
-impl http_body::Body for Once {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(self.0.take().map(|bytes| Ok(Frame::data(bytes))))
-    }
-    fn is_end_stream(&self) -> bool {
-        self.0.is_none()
-    }
-    fn size_hint(&self) -> http_body::SizeHint {
-        http_body::SizeHint::with_exact(self.0.as_ref().map_or(0, |bytes| bytes.len() as u64))
-    }
 }
 
 /// A body with one chunk per item of a stream. An error closes the connection.

@@ -1,10 +1,11 @@
 //! Converts an RPC's response from gRPC frames and trailers to JSON and an HTTP status.
 
 use super::json_writer::Writer;
-use super::{METADATA_PREFIX, Once, StreamBody, json};
+use super::{METADATA_PREFIX, StreamBody, json};
 use crate::api::responses::large_response::EarlyCheck;
 use crate::api::responses::step_stream::unfold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http_body_util::Full;
 use prost_reflect::MessageDescriptor;
 use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER};
 use std::future::poll_fn;
@@ -150,7 +151,7 @@ pub fn refusal(status: &Status) -> Response<TonicBody> {
 }
 
 fn buffered_response(status: u16, text: Bytes) -> Response<TonicBody> {
-    json_response(status, TonicBody::new(Once(Some(text))))
+    json_response(status, TonicBody::new(Full::new(text)))
 }
 
 fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
