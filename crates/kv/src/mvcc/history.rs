@@ -6,7 +6,8 @@
 //!         only the user key for a tombstone; empty for a version of the empty key
 //! ```
 
-use super::record::{Record, put_varint};
+use super::record::Record;
+use super::varint::put_varint;
 use super::view::KeyspaceView;
 use crate::types::{Revision, StorageError};
 use bytes::Bytes;

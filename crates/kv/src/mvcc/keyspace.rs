@@ -2,8 +2,9 @@
 
 use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
-use super::record::{Record, VarintReader, put_varint, zigzag};
+use super::record::Record;
 use super::state_hash::StateHashHistory;
+use super::varint::{VarintReader, put_signed, put_varint};
 use super::view::KeyspaceView;
 use super::{Alarms, Keyspace};
 use crate::auth::AuthState;
@@ -97,7 +98,7 @@ impl State {
             self.compact_scan.main,
             self.compact_scan.sub,
         ] {
-            put_varint(&mut out, zigzag(number));
+            put_signed(&mut out, number);
         }
         put_varint(&mut out, self.applied.0);
         put_varint(&mut out, self.applied_term.0);
@@ -117,7 +118,7 @@ impl State {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<State> {
-        let mut scan = VarintReader { bytes, at: 0 };
+        let mut scan = VarintReader { rest: bytes };
         let format = scan
             .varint()
             .filter(|format| (STATE_FORMAT..=COUNTED_STATE_FORMAT).contains(format))?;

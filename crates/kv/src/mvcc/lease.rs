@@ -3,8 +3,8 @@
 
 use super::error::ReadError;
 use super::key::{lease_key, lease_of};
-use super::record::{VarintReader, put_varint, zigzag};
 use super::units::units;
+use super::varint::{VarintReader, put_signed, put_varint};
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
@@ -40,17 +40,17 @@ impl LeaseInfo {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(16);
-        put_varint(&mut out, zigzag(self.ttl_seconds));
-        put_varint(&mut out, zigzag(self.remaining_seconds));
+        put_signed(&mut out, self.ttl_seconds);
+        put_signed(&mut out, self.remaining_seconds);
         put_varint(&mut out, self.granted.0);
         Bytes::from(out)
     }
     pub(super) fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
-        let mut scan = VarintReader { bytes: value, at: 0 };
+        let mut scan = VarintReader { rest: value };
         let ttl = scan.signed();
         let remaining = scan.signed();
         // Rows written by older releases have no grant index.
-        let granted = if scan.at == value.len() { Some(0) } else { scan.varint() };
+        let granted = if scan.rest.is_empty() { Some(0) } else { scan.varint() };
         match (ttl, remaining, granted) {
             (Some(ttl_seconds), Some(remaining_seconds), Some(granted)) => {
                 let granted = LogIndex(granted);

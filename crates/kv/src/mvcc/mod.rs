@@ -95,6 +95,7 @@ mod state_hash;
 mod txn;
 mod txn_plan;
 mod units;
+mod varint;
 mod view;
 pub mod watch;
 mod work;

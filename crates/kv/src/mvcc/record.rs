@@ -61,6 +61,7 @@
 
 use super::compression;
 use super::key::revision_key;
+use super::varint::{VarintReader, put_signed, put_varint};
 use crate::types::reply::KeyValue;
 use crate::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
@@ -158,7 +159,7 @@ impl NewRecord<'_> {
             put_varint(out, self.create as u64);
             put_varint(out, self.version as u64);
             if !self.lease.is_none() {
-                put_varint(out, zigzag(self.lease.0));
+                put_signed(out, self.lease.0);
             }
         }
 
@@ -282,8 +283,10 @@ impl Record {
     }
 
     fn parse(key: Option<Bytes>, raw: Bytes) -> Option<Record> {
-        let mut reader = VarintReader { bytes: &raw, at: 1 };
-        let flags = *raw.first()?;
+        let (&flags, rest) = raw.split_first()?;
+        let mut reader = VarintReader { rest };
+        let offset = |reader: &VarintReader<'_>| raw.len() - reader.rest.len();
+
         let main = reader.non_negative()?;
         let sub = reader.non_negative()?;
 
@@ -294,7 +297,7 @@ impl Record {
             create = reader.non_negative()?;
             version = reader.non_negative()?;
             if flags & LEASED != 0 {
-                lease = LeaseId(unzigzag(reader.varint()?));
+                lease = LeaseId(reader.signed()?);
             }
         }
 
@@ -303,7 +306,7 @@ impl Record {
         if depth == 0 || count > 64 {
             return None;
         }
-        let ancestors = (reader.at, count as usize);
+        let ancestors = (offset(&reader), count as usize);
         for _ in 0..count {
             let distance = reader.non_negative()?;
             let ancestor_sub = reader.non_negative()?;
@@ -313,18 +316,18 @@ impl Record {
             }
         }
 
-        let metadata_end = reader.at;
+        let metadata_end = offset(&reader);
         let key = if flags & KEY_APART != 0 {
             key?
         } else {
             let length = usize::try_from(reader.varint()?).ok()?;
-            let from = reader.at;
-            reader.at = from.checked_add(length).filter(|end| *end <= raw.len())?;
-            raw.slice(from..reader.at)
+            let from = offset(&reader);
+            reader.rest = reader.rest.get(length..)?;
+            raw.slice(from..from + length)
         };
 
         let revision = Revision::new(main, sub);
-        let value_at = reader.at;
+        let value_at = offset(&reader);
         Some(Record {
             revision,
             create,
@@ -364,9 +367,9 @@ impl Record {
         if self.flags & COMPRESSED == 0 {
             return Ok(Some(self.raw.slice(self.parts.value_at..)));
         }
-        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.value_at };
+        let mut reader = VarintReader { rest: &self.raw[self.parts.value_at..] };
         let len = reader.varint().and_then(|len| usize::try_from(len).ok());
-        let value = len.and_then(|len| compression::decompress(&self.raw[reader.at..], len));
+        let value = len.and_then(|len| compression::decompress(reader.rest, len));
         let expected = || format!("a compressed value at revision {}", self.revision);
         let invalid = || StorageError::corrupt("keyspace", 0, expected(), "invalid data");
         value.map(|value| Some(value.into())).ok_or_else(invalid)
@@ -397,7 +400,7 @@ impl Record {
         if self.flags & (VALUE_APART | COMPRESSED) == 0 {
             return Some(self.raw.len() - self.parts.value_at);
         }
-        usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
+        usize::try_from(VarintReader { rest: &self.raw[self.parts.value_at..] }.varint()?).ok()
     }
     /// Returns the number of bytes by which compression has shortened this record.
     pub fn saved_bytes(&self) -> u64 {
@@ -411,7 +414,7 @@ impl Record {
     }
     /// Older versions of the key, newest (the parent) first.
     pub fn ancestors(&self) -> impl Iterator<Item = Revision> + '_ {
-        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.ancestors.0 };
+        let mut reader = VarintReader { rest: &self.raw[self.parts.ancestors.0..] };
         (0..self.parts.ancestors.1).map_while(move |_| {
             let main = self.revision.main - reader.non_negative()?;
             Some(Revision::new(main, reader.non_negative()?))
@@ -442,11 +445,11 @@ impl Record {
 /// Returns whether an encoded index entry is a tombstone, and its lease.
 pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), StorageError> {
     let read = || {
-        let flags = *raw.first()?;
+        let (&flags, rest) = raw.split_first()?;
         if flags & (TOMBSTONE | LEASED) != LEASED {
             return Some((flags & TOMBSTONE != 0, LeaseId::NONE));
         }
-        let mut scan = VarintReader { bytes: raw, at: 1 };
+        let mut scan = VarintReader { rest };
         for _ in ["main", "sub", "create", "version"] {
             scan.non_negative()?;
         }
@@ -457,53 +460,6 @@ pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), Storage
 
 fn invalid_index_entry() -> StorageError {
     StorageError::corrupt("keyspace", 0, "a valid key index entry", "invalid data")
-}
-
-pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
-pub(super) fn zigzag(value: i64) -> u64 {
-    ((value << 1) ^ (value >> 63)) as u64
-}
-
-pub(super) fn unzigzag(value: u64) -> i64 {
-    (value >> 1) as i64 ^ -((value & 1) as i64)
-}
-
-/// A varint reader. Its methods return `None` at the end of the input or on overflow.
-pub(super) struct VarintReader<'a> {
-    pub bytes: &'a [u8],
-    pub at: usize,
-}
-
-impl VarintReader<'_> {
-    pub fn varint(&mut self) -> Option<u64> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = *self.bytes.get(self.at)?;
-            self.at += 1;
-            if shift == 63 && byte > 1 {
-                return None;
-            }
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        None
-    }
-    /// Reads a varint that fits in a non-negative `i64`.
-    pub fn non_negative(&mut self) -> Option<i64> {
-        i64::try_from(self.varint()?).ok()
-    }
-    pub fn signed(&mut self) -> Option<i64> {
-        self.varint().map(unzigzag)
-    }
 }
 
 #[cfg(test)]
@@ -603,17 +559,6 @@ mod tests {
                 let _ = (record.ancestors().count(), record.value_len(), record.index_entry());
                 let _ = (record.value(), record.compressed());
             }
-        }
-
-        #[test]
-        fn varints_come_back(value: u64, signed: i64) {
-            let mut out = Vec::new();
-            put_varint(&mut out, value);
-            put_varint(&mut out, zigzag(signed));
-            let mut scan = VarintReader { bytes: &out, at: 0 };
-            prop_assert_eq!(scan.varint(), Some(value));
-            prop_assert_eq!(scan.signed(), Some(signed));
-            prop_assert_eq!(scan.varint(), None);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The running hash over the outcomes of all applied commands, which is used to compare replicas.
 
-use super::record::{Record, VarintReader, put_varint};
+use super::record::Record;
+use super::varint::{VarintReader, put_varint};
 use crate::types::command::AlarmKind;
 use crate::types::reply::{KeyValue, LeaseChange, Reply, ReplyOp, TxnReply};
 use crate::types::{ApiError, LogIndex};
