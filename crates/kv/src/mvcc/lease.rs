@@ -31,13 +31,6 @@ pub struct LeaseInfo {
 }
 
 impl LeaseInfo {
-    /// Whether the leader that proposed an expiry or a TTL checkpoint had applied this lease's
-    /// grant by then. If not, its command refers to an earlier lease with the same ID. Always true
-    /// for a client's request (`leader` is `None`).
-    fn is_known_to(&self, leader: Option<LeaseLeader>) -> bool {
-        leader.is_none_or(|leader| self.granted <= leader.applied)
-    }
-
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(16);
         put_signed(&mut out, self.ttl_seconds);
@@ -51,6 +44,7 @@ impl LeaseInfo {
         let remaining = scan.signed();
         // Rows written by older releases have no grant index.
         let granted = if scan.rest.is_empty() { Some(0) } else { scan.varint() };
+
         match (ttl, remaining, granted) {
             (Some(ttl_seconds), Some(remaining_seconds), Some(granted)) => {
                 let granted = LogIndex(granted);
@@ -109,9 +103,20 @@ impl Keyspace {
     pub(super) fn has_lease(&self, id: LeaseId) -> Result<bool, StorageError> {
         Ok(self.leases.get(&lease_key(id))?.is_some())
     }
-    fn lease(&self, id: LeaseId) -> Result<Option<LeaseInfo>, StorageError> {
-        let item = self.leases.get(&lease_key(id))?;
-        item.map(|item| LeaseInfo::decode(id, &item.value)).transpose()
+
+    /// Returns the lease that a command of `leader` refers to, if it still exists. A leader that had not
+    /// yet applied the current grant means an earlier lease with the same ID. A client's request
+    /// (`leader` is `None`) always means the current one.
+    fn lease_known_to(
+        &self,
+        id: LeaseId,
+        leader: Option<LeaseLeader>,
+    ) -> Result<Option<LeaseInfo>, StorageError> {
+        let Some(item) = self.leases.get(&lease_key(id))? else { return Ok(None) };
+        let lease = LeaseInfo::decode(id, &item.value)?;
+
+        let is_known = leader.is_none_or(|leader| lease.granted <= leader.applied);
+        Ok(is_known.then_some(lease))
     }
 
     pub(super) fn clear_grant_indexes(&mut self) -> Result<(), StorageError> {
@@ -144,6 +149,7 @@ impl KeyspaceView {
             None => cursor.seek_first()?,
             Some(last) => cursor.seek(&[&lease_key(last)[..], &[0]].concat())?,
         }
+
         let mut leases = Vec::new();
         while leases.len() < count
             && let Some((key, value, _)) = cursor.next()?
@@ -194,6 +200,7 @@ impl Write<'_> {
         if self.keyspace.has_lease(id)? {
             return Err(ApiError::LeaseExists.into());
         }
+
         let lease = LeaseInfo { id, ttl_seconds, granted: at.index, ..LeaseInfo::default() };
         self.keyspace.leases.put(&lease_key(id), lease.encode(), true)?;
         self.lease_change(LeaseChange::Granted { id, ttl_seconds });
@@ -214,21 +221,21 @@ impl Write<'_> {
         if !self.state.position.has_begun {
             self.check_revoke(ids, leader, at)?;
         }
-        while let (done, is_begun) = self.state.position.leases
-            && let Some(&id) = ids.get(done)
-        {
-            if is_begun || self.keyspace.lease(id)?.is_some_and(|lease| lease.is_known_to(leader)) {
-                if !is_begun {
-                    self.keyspace.leases.remove(&lease_key(id))?;
-                    self.end_revision();
-                }
+
+        while let Some(&id) = ids.get(self.state.position.leases) {
+            // An earlier step may have removed the lease and only some of its keys.
+            let is_revoked =
+                self.state.position.is_lease_removed || self.remove_lease(id, leader)?;
+            if is_revoked {
                 if !self.delete_attached(id)? {
-                    self.state.position.leases = (done, true);
+                    self.state.position.is_lease_removed = true;
                     return Ok(None);
                 }
                 self.lease_change(LeaseChange::Revoked { id });
             }
-            self.state.position.leases = (done + 1, false);
+
+            self.state.position.leases += 1;
+            self.state.position.is_lease_removed = false;
         }
         Ok(Some(()))
     }
@@ -242,17 +249,42 @@ impl Write<'_> {
         if leader.is_some_and(|LeaseLeader { term, .. }| term != at.term) {
             return Err(ApiError::NotLeader.into());
         }
-        for id in ids.iter().filter(|_| leader.is_none()) {
-            if !self.keyspace.has_lease(*id)? {
-                return Err(ApiError::LeaseNotFound.into());
+
+        let is_from_client = leader.is_none();
+        if is_from_client {
+            for id in ids {
+                if !self.keyspace.has_lease(*id)? {
+                    return Err(ApiError::LeaseNotFound.into());
+                }
             }
         }
         Ok(())
     }
 
+    /// Removes a lease's row, but not yet its keys. Returns false if the lease is to be skipped.
+    fn remove_lease(
+        &mut self,
+        id: LeaseId,
+        leader: Option<LeaseLeader>,
+    ) -> Result<bool, StorageError> {
+        if self.keyspace.lease_known_to(id, leader)?.is_none() {
+            return Ok(false);
+        }
+        self.keyspace.leases.remove(&lease_key(id))?;
+
+        // The keys of each lease are deleted in a revision of their own.
+        self.end_revision();
+        Ok(true)
+    }
+
     /// Deletes a lease's keys. Returns false if the step's budget has run out.
     fn delete_attached(&mut self, id: LeaseId) -> Result<bool, StorageError> {
-        while let limit @ 1.. = self.chunk_keys() {
+        loop {
+            let limit = self.chunk_keys();
+            if limit == 0 {
+                return Ok(false);
+            }
+
             // Deleting a key also removes it from the lease's key list, so each chunk can be read
             // from the start of that list.
             let mut read = LeaseKeysRead::new(&self.keyspace.lease_keys.view(), id)?;
@@ -262,22 +294,23 @@ impl Write<'_> {
             drop(read);
 
             for key in &keys {
-                match self.keyspace.latest_version(key)? {
-                    Some(latest) if !latest.tombstone() && latest.lease == id => {
-                        self.delete(&latest)?
-                    }
-                    _ => {
-                        let expected = format!("a live key with lease {id}");
-                        let found = "no such key with that lease";
-                        return Err(StorageError::corrupt("keyspace", 0, expected, found));
-                    }
-                }
+                self.delete_attached_key(id, key)?;
             }
             if is_last {
                 return Ok(true);
             }
         }
-        Ok(false)
+    }
+
+    fn delete_attached_key(&mut self, id: LeaseId, key: &Bytes) -> Result<(), StorageError> {
+        match self.keyspace.latest_version(key)? {
+            Some(latest) if !latest.tombstone() && latest.lease == id => self.delete(&latest),
+            _ => {
+                let expected = format!("a live key with lease {id}");
+                let found = "no such key with that lease";
+                Err(StorageError::corrupt("keyspace", 0, expected, found))
+            }
+        }
     }
 
     /// Records the remaining TTLs of leases. Like an expiry, it is rejected if it comes from a
@@ -291,15 +324,12 @@ impl Write<'_> {
         if leader.is_some_and(|leader| leader.term != at.term) {
             return Err(ApiError::NotLeader.into());
         }
-        for (id, remaining_seconds) in remaining {
-            let target = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
-            let Some(mut lease) = target else { continue };
-            lease.remaining_seconds = *remaining_seconds;
-            self.keyspace.leases.put(&lease_key(*id), lease.encode(), true)?;
-            self.lease_change(LeaseChange::Checkpoint {
-                id: *id,
-                remaining_seconds: *remaining_seconds,
-            });
+
+        for &(id, remaining_seconds) in remaining {
+            let Some(lease) = self.keyspace.lease_known_to(id, leader)? else { continue };
+            let lease = LeaseInfo { remaining_seconds, ..lease };
+            self.keyspace.leases.put(&lease_key(id), lease.encode(), true)?;
+            self.lease_change(LeaseChange::Checkpoint { id, remaining_seconds });
         }
         Ok(())
     }
