@@ -9,6 +9,7 @@ use super::redirect::Refusals;
 use crate::api::rpc_table::Counters;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use quorate_etcd_api::grpc::framing::PartialMessage;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -228,11 +229,7 @@ impl<B> MeteredBody<B> {
         load: &Arc<ConnectionLoad>,
         counters: &Arc<Counters>,
     ) -> MeteredBody<B> {
-        let message = if is_grpc {
-            PartialMessage::default()
-        } else {
-            PartialMessage { remaining: usize::MAX, ..PartialMessage::default() }
-        };
+        let message = if is_grpc { PartialMessage::default() } else { PartialMessage::endless() };
         MeteredBody { inner, message, charge: Charge::new(load, counters, Buffer::PartlyReceived) }
     }
 }
@@ -254,8 +251,8 @@ where
             && let Some(data) = frame.data_ref()
         {
             this.message.feed(data);
-            this.charge.set(this.message.received as u64);
-            if this.message.received > 0 && this.charge.is_over_limit(Buffer::PartlyReceived) {
+            this.charge.set(this.message.received() as u64);
+            if this.message.received() > 0 && this.charge.is_over_limit(Buffer::PartlyReceived) {
                 return Poll::Ready(Some(Err(too_many_requests().into())));
             }
         }
@@ -266,46 +263,6 @@ where
     }
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
-    }
-}
-
-/// Tracks the gRPC message being transferred: a five-byte prefix, whose last four bytes are the
-/// length, followed by the payload.
-#[derive(Debug, Default)]
-pub(crate) struct PartialMessage {
-    prefix: [u8; 5],
-    /// How many of the five bytes of `prefix` have been received.
-    prefix_bytes: usize,
-    /// Payload bytes still to be received.
-    remaining: usize,
-    /// Payload bytes received so far.
-    received: usize,
-}
-
-impl PartialMessage {
-    /// Returns whether a part of a message has been transferred, but not all of it.
-    pub fn has_begun(&self) -> bool {
-        self.prefix_bytes > 0 || self.remaining > 0
-    }
-
-    pub fn feed(&mut self, mut data: &[u8]) {
-        while !data.is_empty() {
-            if self.remaining > 0 {
-                let part = self.remaining.min(data.len());
-                self.remaining -= part;
-                self.received = if self.remaining == 0 { 0 } else { self.received + part };
-                data = &data[part..];
-                continue;
-            }
-            let part = data.len().min(5 - self.prefix_bytes);
-            self.prefix[self.prefix_bytes..][..part].copy_from_slice(&data[..part]);
-            self.prefix_bytes = (self.prefix_bytes + part) % 5;
-            data = &data[part..];
-            if self.prefix_bytes == 0 {
-                let [_, length @ ..] = self.prefix;
-                self.remaining = u32::from_be_bytes(length) as usize;
-            }
-        }
     }
 }
 
@@ -341,29 +298,5 @@ mod tests {
         assert!(large.has_too_much_unsent() && !small.has_too_much_unsent());
         drop((large, small, many, unread));
         assert_eq!(counters.bytes_held.load(Relaxed) + counters.bytes_unsent.load(Relaxed), 0);
-    }
-
-    #[test]
-    fn only_partial_messages_are_counted() {
-        let message =
-            |length: u32| [&[0][..], &length.to_be_bytes(), &vec![7; length as usize]].concat();
-        let all = [message(3), message(0), message(1000), message(20)].concat();
-        for step in [1, 2, 7, 999, 2000] {
-            let mut seen = PartialMessage::default();
-            let mut most = 0;
-            for part in all.chunks(step) {
-                seen.feed(part);
-                most = most.max(seen.received);
-            }
-            assert_eq!(
-                (seen.received, seen.remaining, seen.prefix_bytes),
-                (0, 0, 0),
-                "steps of {step}"
-            );
-            assert!(most < 1000, "{most} held in steps of {step}");
-        }
-        let mut cut = PartialMessage::default();
-        cut.feed(&all[..all.len() - 1]);
-        assert_eq!(cut.received, 19);
     }
 }

@@ -4,6 +4,7 @@ use crate::api::health_checks::is_health_probe;
 use crate::api::rpc_table::{Kind, Rpc};
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix};
 use quorate_etcd_api::proto::etcdserverpb::request_op::Request as Operation;
 use quorate_etcd_api::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use std::future::poll_fn;
@@ -49,24 +50,32 @@ impl Peeked {
         Ok((Request::from_parts(head, body), peeked))
     }
 
+    /// Returns the prefix of the request's message, if the whole message has arrived.
+    fn prefix_if_whole(&self) -> Option<Prefix> {
+        let prefix = Prefix::decode(&self.beginning)?;
+        (prefix.message_bytes <= self.beginning.len() - PREFIX_BYTES).then_some(prefix)
+    }
+
     fn is_whole(&self) -> bool {
-        let Some((&[_, a, b, c, d], message)) = self.beginning.split_first_chunk() else {
-            return false;
-        };
-        u32::from_be_bytes([a, b, c, d]) as usize <= message.len()
+        self.prefix_if_whole().is_some()
+    }
+
+    fn is_whole_and_plain(&self) -> bool {
+        self.prefix_if_whole().is_some_and(|prefix| !prefix.is_compressed)
     }
 
     /// Returns the request's message, if that is whole and not compressed.
     fn message<M: prost::Message + Default>(&self) -> Option<M> {
-        let is_plain = self.is_whole() && self.beginning[0] == 0;
-        M::decode(is_plain.then(|| self.beginning.slice(5..))?).ok()
+        if !self.is_whole_and_plain() {
+            return None;
+        }
+        M::decode(self.beginning.slice(PREFIX_BYTES..)).ok()
     }
 
     /// Returns a copy of the request's body, if all of it is known and it needs no header to be read.
     pub fn body(&self) -> Option<Body> {
         let first = self.beginning.clone();
-        (self.is_whole() && first[0] == 0)
-            .then(|| Body::new(PeekedBody { first, rest: Body::empty() }))
+        self.is_whole_and_plain().then(|| Body::new(PeekedBody { first, rest: Body::empty() }))
     }
 
     /// Returns whether a member serves the request without a quorum.

@@ -1,7 +1,6 @@
 //! Ends an open-ended call with an error in its client's protocol when its member stops or has an outage,
 //! or when the administrator who acts in another keyspace loses that right.
 
-use crate::api::admission::in_flight_limits::PartialMessage;
 use crate::api::admission::stream_rights::StreamRight;
 use crate::api::gateway;
 use crate::api::routing::refusal::refusal;
@@ -11,6 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use quorate_engine::io::{BoxFuture, biased_select};
+use quorate_etcd_api::grpc::framing::PartialMessage;
 use quorate_kv::types::ApiError;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

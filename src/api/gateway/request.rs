@@ -9,6 +9,7 @@ use crate::api::responses::step_stream::unfold;
 use crate::member::NodeHandle;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix};
 use std::future::poll_fn;
 use std::pin::Pin;
 use tonic::body::Body as TonicBody;
@@ -145,22 +146,13 @@ fn parse(kind: &MessageDescriptor, text: &[u8], values_max: usize) -> Result<Byt
     if text.len() > values_max && values() > values_max {
         return Err(Status::resource_exhausted(format!("json: more than {values_max} values")));
     }
-    frame(&json::to_message(kind, text)?)
-}
 
-/// Prepends the gRPC prefix to a message: the "uncompressed" flag and the length.
-fn frame(message: &[u8]) -> Result<Bytes, Status> {
-    let length = u32::try_from(message.len())
-        .map_err(|_| Status::resource_exhausted("grpc: received message larger than max"))?;
-    let mut frame = BytesMut::with_capacity(EMPTY.len() + message.len());
-    frame.put_u8(0);
-    frame.put_u32(length);
-    frame.put_slice(message);
-    Ok(frame.freeze())
+    let message = json::to_message(kind, text)?;
+    Ok([&Prefix::encode(message.len())?[..], &message[..]].concat().into())
 }
 
 /// The frame of an empty message, which is only the prefix.
-pub const EMPTY: Bytes = Bytes::from_static(&[0; 5]);
+pub const EMPTY: Bytes = Bytes::from_static(&[0; PREFIX_BYTES]);
 
 /// Finds the end of the first JSON object in a growing buffer. Each byte is scanned once, however
 /// the input is chunked.

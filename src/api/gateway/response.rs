@@ -7,6 +7,7 @@ use crate::api::responses::step_stream::unfold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::Full;
 use prost_reflect::MessageDescriptor;
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix};
 use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -165,9 +166,6 @@ fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
     response
 }
 
-/// Length of the gRPC message prefix: a compression flag and a four-byte length.
-const PREFIX_BYTES: usize = 5;
-
 /// Returns the error for a response that ended with `status` before its last message was complete.
 /// The result is never `Code::Ok`, which the client would receive as HTTP status 200.
 fn truncated(status: Status) -> Status {
@@ -211,14 +209,12 @@ impl Messages {
     /// ended successfully.
     async fn length(&mut self) -> Result<Option<usize>, Status> {
         loop {
-            if let Some((&[compressed, a, b, c, d], _)) =
-                self.buffer.split_first_chunk::<PREFIX_BYTES>()
-            {
-                if compressed != 0 {
+            if let Some(prefix) = Prefix::decode(&self.buffer) {
+                if prefix.is_compressed {
                     let text = "the gRPC response is compressed, but compression was not requested";
                     return Err(Status::internal(text));
                 }
-                return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));
+                return Ok(Some(prefix.message_bytes));
             }
             match &self.final_status {
                 Some(status) if status.code() == Code::Ok && self.buffer.is_empty() => {

@@ -25,6 +25,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_etcd_api::convert::reply_op_to_proto;
 use quorate_etcd_api::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix, framed};
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_kv::mvcc::RangeRead;
 use quorate_kv::types::ApiError;
@@ -157,16 +158,9 @@ impl ResponsePlan {
         node: &NodeHandle,
         permit: ReadPermit,
     ) -> Result<Response<T>, Status> {
-        let Ok(len) = u32::try_from(self.len) else {
-            return Err(Status::resource_exhausted(format!(
-                "grpc: message too large ({} bytes)",
-                self.len
-            )));
-        };
-        let mut prefix = BytesMut::with_capacity(5);
-        prefix.put_u8(0);
-        prefix.put_u32(len);
-        self.parts.push_front(Part::Bytes(prefix.freeze()));
+        let prefix = Prefix::encode(self.len)?;
+        self.parts.push_front(Part::Bytes(Bytes::copy_from_slice(&prefix)));
+
         let check = EarlyCheck::default();
         let remaining = Remaining {
             parts: self.parts,
@@ -182,7 +176,7 @@ impl ResponsePlan {
             Remaining::suspend,
             next_chunk,
         );
-        let body = LargeBody { chunks, bytes_left: 5 + self.len, is_finished: false };
+        let body = LargeBody { chunks, bytes_left: PREFIX_BYTES + self.len, is_finished: false };
         let mut response = Response::new(T::default());
         response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
         response.extensions_mut().insert(check);
@@ -200,10 +194,8 @@ pub(crate) fn forwarded<T: Message + Default>(
     if len <= 8 * CHUNK_BYTES {
         return Ok(Response::new(message));
     }
-    let mut encoded = BytesMut::with_capacity(5 + len);
-    encoded.put_u8(0);
-    encoded.put_u32(len as u32);
-    message.encode(&mut encoded).expect("the buffer grows");
+
+    let encoded = framed(&message)?;
     let next = |_, (mut rest, share): (BytesMut, Share)| async move {
         // A slice would keep the whole message in memory.
         let chunk = Bytes::copy_from_slice(&rest.split_to(CHUNK_BYTES.min(rest.len())));
@@ -211,7 +203,7 @@ pub(crate) fn forwarded<T: Message + Default>(
     };
     let state = (encoded, Share::of_unsent(node, len)?);
     let chunks = chunk_stream(node, state, ResponseTimeouts::ANSWER, next);
-    let body = LargeBody { chunks, bytes_left: 5 + len, is_finished: false };
+    let body = LargeBody { chunks, bytes_left: PREFIX_BYTES + len, is_finished: false };
     let mut response = Response::new(T::default());
     response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
     Ok(response)

@@ -9,6 +9,7 @@
 
 pub mod client;
 mod codec;
+pub mod framing;
 pub mod headers;
 pub mod raw_chunks;
 pub mod server;

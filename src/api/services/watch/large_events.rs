@@ -5,11 +5,12 @@
 //! Many streams can therefore wait in the same large revision.
 
 use crate::member::stored_events::{EventSink, StoredEvents};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use quorate_etcd_api::convert::key_value_to_proto;
 use quorate_etcd_api::encoding::{WatchFrame, entry_len};
+use quorate_etcd_api::grpc::framing::Prefix;
 use quorate_kv::mvcc::watch::{EventRefs, Picked};
 use quorate_kv::types::ApiError;
 use quorate_kv::types::reply::{Event, EventKind, KeyValue};
@@ -146,11 +147,7 @@ impl LargeEvents {
         self.is_last_message = is_last;
         self.head.fragment = !is_last;
 
-        let len = self.head.encoded_len() + size.bytes;
-        let too_large =
-            |_| Status::resource_exhausted(format!("grpc: message too large ({len} bytes)"));
-        let mut out = vec![0];
-        out.put_u32(u32::try_from(len).map_err(too_large)?);
+        let mut out = Prefix::encode(self.head.encoded_len() + size.bytes)?.to_vec();
         self.head.encode_raw(&mut out);
 
         if let Source::Stored(events) = &self.source {
@@ -302,7 +299,7 @@ mod tests {
             );
             for frame in frames {
                 expected.push(0);
-                expected.put_u32(frame.encoded_len() as u32);
+                expected.extend((frame.encoded_len() as u32).to_be_bytes());
                 frame.encode_raw(&mut expected);
             }
             let source = Source::Buffered(batches.clone(), (0, 0));

@@ -1,8 +1,9 @@
 //! The gRPC framing of a feed's requests and responses.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use http_body::Frame;
 use prost::Message;
+use quorate_etcd_api::grpc::framing::{self, PREFIX_BYTES, Prefix};
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_raft::buggify;
 use std::collections::VecDeque;
@@ -11,18 +12,12 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-const PREFIX_BYTES: usize = 5;
 /// A longer response is passed on as it arrives, and not looked at. Otherwise each of many streams would
 /// hold its own copy of a large revision. Only events can be so long.
 const DECODED_BYTES_MAX: usize = 512 << 10;
 
 pub(super) fn framed(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(length as u32);
-    message.encode(&mut bytes).expect("the buffer has room");
-    bytes.freeze()
+    framing::framed(message).expect("a message without events is far below 4 GiB").freeze()
 }
 
 pub(super) struct RequestBody {
@@ -71,8 +66,8 @@ impl Messages {
             kept.extend_from_slice(&rest.split_to(unseen));
             self.unseen_bytes -= unseen;
 
-            let Some(mut prefix) = rest.get(1..PREFIX_BYTES) else { break };
-            let length = PREFIX_BYTES + prefix.get_u32() as usize;
+            let Some(prefix) = Prefix::decode(&rest) else { break };
+            let length = PREFIX_BYTES + prefix.message_bytes;
             if length > buggify::limit("relayed-response", DECODED_BYTES_MAX, 4 << 10) {
                 keep(None);
                 self.unseen_bytes = length;
