@@ -8,17 +8,14 @@ const WITHHELD_METRIC: &str = "quorate_keyspace_series_withheld";
 
 /// Returns the text of `page` for a caller who is root, or is not.
 ///
-/// The finished text is filtered, so that a new series with the label `keyspace` is covered too.
-pub fn finish(page: Page, is_root: bool) -> String {
-    let whole = page.finish();
-    let lines = whole.split_inclusive('\n');
-    let text: String = lines.filter(|line| is_root || !names_keyspace(line.trim_end())).collect();
+/// The complete page is filtered, so that a new series with the label `keyspace` is covered too.
+pub fn finish(mut page: Page, is_root: bool) -> String {
+    let has_withheld = !is_root && page.remove_labelled(names_keyspace);
 
-    let mut marker = Page::new();
     let help = "1 if this page lacks the series of named keyspaces, which a client port serves only to \
                 root while auth is enabled; otherwise 0.";
-    marker.one(WITHHELD_METRIC, Type::Gauge, help, u8::from(text.len() < whole.len()));
-    text + &marker.finish()
+    page.one(WITHHELD_METRIC, Type::Gauge, help, u8::from(has_withheld));
+    page.finish()
 }
 
 /// Returns whether a `/metrics` page says that it has more series for root.
@@ -26,15 +23,13 @@ pub fn are_withheld(page: &str) -> bool {
     Series::named(page, WITHHELD_METRIC).any(|series| series.value > 0.0)
 }
 
-fn names_keyspace(line: &str) -> bool {
-    let Some((name, _)) = line.split_once('{').filter(|_| !line.starts_with('#')) else {
-        return false;
-    };
-
-    Series::named(line, name).any(|series| {
-        !["", DEFAULT_KEYSPACE].contains(&series.label("keyspace"))
-            || series.label("operation").starts_with("keyspace_")
-    })
+fn names_keyspace(label: &str, value: &str) -> bool {
+    match label {
+        "keyspace" => !["", DEFAULT_KEYSPACE].contains(&value),
+        // The subject of such an operation is a keyspace.
+        "operation" => value.starts_with("keyspace_"),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -43,6 +38,10 @@ mod tests {
 
     fn page() -> Page {
         let mut page = Page::new();
+        for name in ["keys", "long", "pending", "elections"] {
+            page.family(name, Type::Gauge, "A number.");
+        }
+
         page.value("keys", &[("keyspace", "acme")], 1);
         page.value("long", &[("command", "put"), ("keyspace", "acme")], 0.5);
         page.value("pending", &[("operation", "keyspace_move"), ("subject", "acme")], 1);
@@ -58,6 +57,6 @@ mod tests {
 
         let for_others = finish(page(), false);
         assert_eq!((for_others.matches("acme").count(), are_withheld(&for_others)), (0, true));
-        assert!(for_others.contains("member_start") && for_others.contains("elections"));
+        assert!(for_others.contains("member_start") && for_others.contains("elections{"));
     }
 }

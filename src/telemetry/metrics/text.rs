@@ -110,7 +110,10 @@ impl Metrics {
             Type::Gauge,
             "Bytes of disk space available, reported separately for the store file and the WAL.",
         );
-        files.iter().for_each(|(file, free, _)| page.value(name, &[("file", file)], free));
+        for (file, free, _) in files {
+            page.value(name, &[("file", file)], free);
+        }
+
         let name = "quorate_disk_full";
         page.family(
             name,

@@ -59,7 +59,7 @@ impl Histogram {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Page;
+    use super::super::{Page, Type};
     use super::*;
 
     #[test]
@@ -70,6 +70,7 @@ mod tests {
         }
         let text_of = |labels: &[(&str, &str)]| {
             let mut page = Page::new();
+            page.family("x", Type::Histogram, "Durations.");
             page.histogram("x", labels, &histogram);
             page.finish()
         };

@@ -1,21 +1,15 @@
-//! A writer for the Prometheus text format. All metrics output goes through it.
+//! Collects the samples of one scrape for the `prometheus` crate's text encoder. All metrics output
+//! goes through it.
 //!
-//! ## Why not the `prometheus` crate?
+//! ## Why not that crate's registry?
 //!
-//! Using that crate would need more code, not less. This writer is about 80 lines. Its seven
-//! methods (`new`, `finish`, `family`, `value`, `one`, `buckets` and `histogram`) are public API in
-//! a release, so they would have to stay, as adapters that build the crate's `MetricFamily` values.
-//!
-//! The crate also cannot produce the same output. Its encoder rejects a family without samples,
-//! such as the alarms of a healthy member. And it takes only `f64` values, whereas `value` takes
-//! any `Display`.
-//!
-//! Nor could the crate's registry replace the counters. Some are `AtomicU64` fields that are also
-//! released API, and others are read from the member's state at each scrape. The request counters
-//! are sharded by thread, so that requests do not contend on them.
+//! Most values are read from the member's state at each scrape, and the request counters are sharded
+//! by thread, so that requests do not contend on them.
 
 use super::Histogram;
-use std::fmt::{Display, Write as _};
+use num_traits::AsPrimitive;
+use prometheus::TextEncoder;
+use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
 
 /// The type of a Prometheus metric family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +22,10 @@ pub enum Type {
     Histogram,
 }
 
-/// A page of metrics in the Prometheus text format, built by appending.
+/// A page of metrics. Its families, samples and labels keep the order in which they are added.
 #[derive(Debug, Default)]
 pub struct Page {
-    text: String,
+    families: Vec<MetricFamily>,
 }
 
 impl Page {
@@ -39,53 +33,68 @@ impl Page {
     pub fn new() -> Page {
         Page::default()
     }
-    /// Returns the page's text.
+
+    /// Returns the page in the Prometheus text format.
     pub fn finish(self) -> String {
-        self.text
-    }
-
-    /// Writes the `HELP` and `TYPE` lines of a metric family. The family's samples must follow.
-    pub fn family(&mut self, name: &str, kind: Type, help: &str) {
-        let kind = match kind {
-            Type::Counter => "counter",
-            Type::Gauge => "gauge",
-            Type::Histogram => "histogram",
-        };
-        writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}")
-            .expect("a String takes all");
-    }
-
-    /// Writes one sample, with `labels` in the given order.
-    pub fn value(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
-        self.text.push_str(name);
-        if !labels.is_empty() {
-            self.text.push('{');
-            for (at, (label, value)) in labels.iter().enumerate() {
-                let comma = if at > 0 { "," } else { "" };
-                write!(self.text, "{comma}{label}=\"").expect("a String takes all");
-                for c in value.chars() {
-                    match c {
-                        '\\' => self.text.push_str("\\\\"),
-                        '"' => self.text.push_str("\\\""),
-                        '\n' => self.text.push_str("\\n"),
-                        c => self.text.push(c),
-                    }
-                }
-                self.text.push('"');
+        let mut text = String::new();
+        for mut family in self.families {
+            if !family.get_metric().is_empty() {
+                encode(family, &mut text);
+                continue;
             }
-            self.text.push('}');
+
+            // The page also describes the metrics that have no sample now, such as the alarms of a
+            // healthy member. The encoder refuses those, so it gets a sample that is then left out.
+            family.mut_metric().push(Metric::default());
+            let mut with_sample = String::new();
+            encode(family, &mut with_sample);
+            text.extend(with_sample.split_inclusive('\n').filter(|line| line.starts_with('#')));
         }
-        writeln!(self.text, " {value}").expect("a String takes all");
+        text
     }
 
-    /// Writes a family that has a single sample without labels.
-    pub fn one(&mut self, name: &str, kind: Type, help: &str, value: impl Display) {
+    /// Declares a metric family. That must precede its samples.
+    pub fn family(&mut self, name: &str, kind: Type, help: &str) {
+        let mut family = MetricFamily::default();
+        family.set_name(name.to_string());
+        family.set_help(help.to_string());
+        family.set_field_type(match kind {
+            Type::Counter => MetricType::COUNTER,
+            Type::Gauge => MetricType::GAUGE,
+            Type::Histogram => MetricType::HISTOGRAM,
+        });
+        self.families.push(family);
+    }
+
+    /// Adds a sample to a counter or a gauge.
+    pub fn value(&mut self, name: &str, labels: &[(&str, &str)], value: impl AsPrimitive<f64>) {
+        self.add_number(name, labels, value.as_());
+    }
+
+    fn add_number(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
+        let family = self.declared(name);
+        let mut sample = labelled(labels);
+
+        if family.get_field_type() == MetricType::COUNTER {
+            let mut counter = proto::Counter::default();
+            counter.set_value(value);
+            sample.set_counter(counter);
+        } else {
+            let mut gauge = proto::Gauge::default();
+            gauge.set_value(value);
+            sample.set_gauge(gauge);
+        }
+        family.mut_metric().push(sample);
+    }
+
+    /// Adds a family that has a single sample without labels.
+    pub fn one(&mut self, name: &str, kind: Type, help: &str, value: impl AsPrimitive<f64>) {
         self.family(name, kind, help);
         self.value(name, &[], value);
     }
 
-    /// Writes the samples of one histogram: the cumulative buckets, the sum in seconds, and the
-    /// count.
+    /// Adds a sample to a histogram: each bucket's upper bound with its cumulative count, the sum in
+    /// seconds, and the total count.
     pub fn buckets(
         &mut self,
         name: &str,
@@ -94,23 +103,64 @@ impl Page {
         seconds: f64,
         count: u64,
     ) {
-        let bucket = format!("{name}_bucket");
-        let mut line = |bound: &str, below: u64| {
-            self.value(&bucket, &[labels, &[("le", bound)]].concat(), below);
+        let bucket = |(bound, below)| {
+            let mut bucket = proto::Bucket::default();
+            bucket.set_upper_bound(bound);
+            bucket.set_cumulative_count(below);
+            bucket
         };
-        for (bound, below) in buckets {
-            line(&bound.to_string(), below);
-        }
-        line("+Inf", count);
-        self.value(&format!("{name}_sum"), labels, seconds);
-        self.value(&format!("{name}_count"), labels, count);
+        let mut histogram = proto::Histogram::default();
+        histogram.set_bucket(buckets.into_iter().map(bucket).collect());
+        histogram.set_sample_sum(seconds);
+        histogram.set_sample_count(count);
+
+        let mut sample = labelled(labels);
+        sample.set_histogram(histogram);
+        self.declared(name).mut_metric().push(sample);
     }
 
-    /// Writes the samples of `histogram`, without a family header.
+    /// Like `buckets`, with the current state of `histogram`.
     pub fn histogram(&mut self, name: &str, labels: &[(&str, &str)], histogram: &Histogram) {
         let (buckets, seconds, count) = histogram.now();
         self.buckets(name, labels, buckets, seconds, count);
     }
+
+    /// Removes each sample that has a label whose name and value `is_unwanted` accepts. Returns whether
+    /// there was such a sample.
+    pub fn remove_labelled(&mut self, is_unwanted: fn(&str, &str) -> bool) -> bool {
+        let is_kept = |sample: &Metric| {
+            !sample.get_label().iter().any(|label| is_unwanted(label.name(), label.value()))
+        };
+
+        let mut has_removed = false;
+        for samples in self.families.iter_mut().map(MetricFamily::mut_metric) {
+            let before = samples.len();
+            samples.retain(is_kept);
+            has_removed |= samples.len() < before;
+        }
+        has_removed
+    }
+
+    fn declared(&mut self, name: &str) -> &mut MetricFamily {
+        // Samples follow their declaration, so this search ends at once.
+        let family = self.families.iter_mut().rfind(|family| family.name() == name);
+        family.expect("a family is declared before its samples")
+    }
+}
+
+/// Returns a sample that has no value yet.
+fn labelled(labels: &[(&str, &str)]) -> Metric {
+    let pair = |&(name, value): &(&str, &str)| {
+        let mut pair = LabelPair::default();
+        pair.set_name(name.to_string());
+        pair.set_value(value.to_string());
+        pair
+    };
+    Metric::from_label(labels.iter().map(pair).collect())
+}
+
+fn encode(family: MetricFamily, text: &mut String) {
+    TextEncoder::new().encode_utf8(&[family], text).expect("the family has a name and a sample");
 }
 
 #[cfg(test)]
@@ -127,6 +177,21 @@ mod tests {
             page.finish(),
             "# HELP a_total Oddly a gauge.\n# TYPE a_total gauge\na_total 7\n\
              # HELP b Labelled.\n# TYPE b counter\nb{To=\"x\\\"y\\\\z\\n\",n=\"1\"} 0.5\n"
+        );
+    }
+
+    #[test]
+    fn a_family_without_samples_is_still_described() {
+        let mut page = Page::new();
+        page.family("a", Type::Histogram, "Never observed.");
+        page.family("b", Type::Gauge, "Removed.");
+        page.value("b", &[("n", "1"), ("secret", "x")], 1);
+
+        assert!(page.remove_labelled(|name, _| name == "secret"));
+        assert!(!page.remove_labelled(|name, _| name == "secret"));
+        assert_eq!(
+            page.finish(),
+            "# HELP a Never observed.\n# TYPE a histogram\n# HELP b Removed.\n# TYPE b gauge\n"
         );
     }
 }
