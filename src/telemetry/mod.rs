@@ -2,4 +2,4 @@
 
 pub mod logger;
 pub mod metrics;
-pub(crate) mod series;
+pub mod series;

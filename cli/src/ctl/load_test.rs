@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::telemetry::series::Series;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -272,9 +273,8 @@ impl Report {
 async fn resident_bytes(ctl: &Ctl, when: &str) -> Result<f64, Failure> {
     let endpoints = ctl.connection.resolve_endpoints().await?;
     let metrics = ctl.connection.http_get(&endpoints[0], "/metrics").await.unwrap_or_default();
-    let line = metrics.lines().find_map(|l| l.strip_prefix("process_resident_memory_bytes "));
-    if let Some(bytes) = line.and_then(|number| number.trim().parse().ok()) {
-        return Ok(bytes);
+    if let Some(series) = Series::named(&metrics, "process_resident_memory_bytes").next() {
+        return Ok(series.value);
     }
     say!("FAIL: Could not read process_resident_memory_bytes {when} the put operations.");
     Err(Failure::silent(1))

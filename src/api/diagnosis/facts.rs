@@ -98,7 +98,7 @@ pub struct Cluster<'a> {
     /// Members that were added, and have never published their names.
     pub unstarted: BTreeSet<u64>,
     /// For each refused member and each reason, the members that refuse it.
-    pub refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>>,
+    pub refused: BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>>,
     names: BTreeMap<u64, String>,
 }
 
@@ -173,8 +173,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> {
-    let mut refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> = BTreeMap::new();
+fn refusals(responding: &[Member<'_>]) -> BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>> {
+    let mut refused: BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>> = BTreeMap::new();
     for member in responding {
         for series in member.report.series("quorate_peer_refused") {
             let peer = series.id("Remote");
@@ -193,7 +193,7 @@ fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BT
                 _ => by_peer,
             };
             let (id, by) = if is_left_out { (member.id, peer) } else { (peer, member.id) };
-            refused.entry(id).or_default().entry(reason).or_default().insert(by);
+            refused.entry(id).or_default().entry(reason.to_string()).or_default().insert(by);
         }
     }
     refused

@@ -5,6 +5,7 @@ use super::report::EndpointReport;
 use super::{Diagnosis, list, printable};
 use crate::api::monitoring::keyspace_series::are_withheld;
 use crate::api::services::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
+use crate::telemetry::series::Series;
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
 use std::collections::BTreeMap;
@@ -36,12 +37,13 @@ pub(super) fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 }
 
 /// Returns the unhealthy keyspaces that a `/metrics` page names.
-pub fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
-    page.lines().filter_map(|line| {
-        let labels = line.strip_prefix(UNHEALTHY_METRIC)?.strip_prefix("{keyspace=\"")?;
-        let (name, state) = labels.strip_suffix("\"} 1")?.split_once("\",state=\"")?;
-        Some((name, STATES.into_iter().find(|keyspace_state| label(*keyspace_state) == state)?))
-    })
+pub fn labelled(page: &str) -> impl Iterator<Item = (String, State)> {
+    Series::named(page, UNHEALTHY_METRIC)
+        .filter_map(|series| Some((printable(series.label("keyspace")), state_of(&series)?)))
+}
+
+fn state_of(series: &Series) -> Option<State> {
+    STATES.into_iter().find(|state| label(*state) == series.label("state"))
 }
 
 /// The keyspaces that are not healthy, grouped by state and cause.
@@ -101,11 +103,16 @@ impl Unhealthy {
 
     fn from_metrics(page: &str) -> Unhealthy {
         let mut all = Unhealthy::default();
-        labelled(page).for_each(|(name, state)| all.add(name, state, Cause::Unknown));
-        for state in STATES.into_iter().filter(|state| *state != State::Healthy) {
-            let series = format!("{COUNT_METRIC}{{state=\"{}\"}} ", label(state));
-            let count = page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok());
-            if let Some(count @ 1..) = count {
+        for (name, state) in labelled(page) {
+            all.add(&name, state, Cause::Unknown);
+        }
+
+        for series in Series::named(page, COUNT_METRIC) {
+            let count = series.value as usize;
+            if let Some(state) = state_of(&series)
+                && state != State::Healthy
+                && count > 0
+            {
                 let group = all.0.entry((state, Cause::Unknown)).or_default();
                 group.count = group.count.max(count);
             }

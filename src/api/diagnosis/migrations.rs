@@ -2,6 +2,7 @@
 
 use super::facts::Cluster;
 use super::{Diagnosis, list, printable};
+use crate::telemetry::series::Series;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A keyspace that has been behind its source for this long has a problem. That holds for a slow
@@ -46,22 +47,22 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let mut members: Vec<_> = cluster.responding.iter().collect();
     members.sort_by_key(|member| member.rank());
     let series = |name| members.iter().flat_map(move |member| member.report.series(name));
-    let values = |name| {
-        BTreeMap::from_iter(series(name).map(|series| (series.label("keyspace"), series.value)))
-    };
+    let keyspace_of = |series: &Series| printable(series.label("keyspace"));
+    let values =
+        |name| BTreeMap::from_iter(series(name).map(|series| (keyspace_of(&series), series.value)));
     let phases = series("quorate_migration_phase")
-        .map(|series| (series.label("keyspace"), series.label("phase")));
+        .map(|series| (keyspace_of(&series), printable(series.label("phase"))));
     let (lags, failing) =
         (values("quorate_migration_lag_seconds"), values("quorate_migration_failing"));
 
     let (mut diverged, mut behind, mut by_phase) = (Vec::new(), Vec::new(), BTreeMap::new());
-    for (keyspace, phase) in BTreeMap::from_iter(phases) {
-        let (name, lag) = (printable(keyspace), lags.get(keyspace).copied());
+    for (name, phase) in BTreeMap::from_iter(phases) {
+        let lag = lags.get(&name).copied();
         let shown = lag.map_or(name.clone(), |lag| format!("{name} (lag {lag:.1} s)"));
         let is_late = lag.is_some_and(|lag| lag > LAG_SECONDS_MAX);
-        match phase {
+        match phase.as_str() {
             "diverged" => diverged.push(name),
-            _ if is_late && (phase != "copying" || failing.get(keyspace) == Some(&1.0)) => {
+            _ if is_late && (phase != "copying" || failing.get(&name) == Some(&1.0)) => {
                 behind.push(shown)
             }
             _ => by_phase.entry(phase).or_insert_with(Vec::new).push(shown),
@@ -85,7 +86,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     for (state, kind, what) in SOURCE_STATES {
         let affected =
             series("quorate_migration_source").filter(|series| series.label("state") == *state);
-        let names = BTreeSet::from_iter(affected.map(|series| printable(series.label("keyspace"))));
+        let names = BTreeSet::from_iter(affected.map(|series| keyspace_of(&series)));
         if !names.is_empty() {
             let text = format!("source of keyspace {} {what}", list(Vec::from_iter(names)));
             match kind {
@@ -104,7 +105,7 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         found.add("migration-incomplete", problem, STATUS);
     }
     for (phase, names) in by_phase {
-        let (phase, names) = (printable(phase), list(names));
+        let names = list(names);
         if phase == "switching" {
             found.notes.push(format!(
                 "The source of keyspace {names} may be fenced until its switch ends, which needs this \

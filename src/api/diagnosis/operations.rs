@@ -54,16 +54,16 @@ fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
         (member.serves(), member.report.gauge("quorate_cluster_id").is_some(), member.rank())
     });
     let Some(observer) = observer else { return false };
-    let mut pending: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    let mut pending: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for series in observer.report.series("quorate_operation_pending") {
-        pending.entry(series.label("operation")).or_default().push(series);
+        pending.entry(series.label("operation").to_string()).or_default().push(series);
     }
     const MOVES: &str = "`quorate ctl keyspace placement` shows the moves. They continue by \
                          themselves while each keyspace has a quorum and a member to move to";
     for (operation, series) in &pending {
         let members = cluster.names(series.iter().map(|series| series.id("subject")));
         let subjects = list(series.iter().map(|series| printable(series.label("subject"))));
-        let (what, remedy) = match *operation {
+        let (what, remedy) = match operation.as_str() {
             "member_removal" => (
                 format!("the removal of {members}"),
                 "it completes by itself once every keyspace has given up its replica there, for \

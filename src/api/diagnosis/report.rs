@@ -62,14 +62,14 @@ impl EndpointReport {
         if !self.member_list.is_empty() {
             return self.member_list.iter().take(SERIES_MAX).cloned().collect();
         }
-        let mut details: BTreeMap<u64, Series<'_>> = self
+        let mut details: BTreeMap<u64, Series> = self
             .series("quorate_member_info")
             .map(|series| (series.id("Remote"), series))
             .collect();
-        let member = |series: Series<'_>| {
+        let member = |series: Series| {
             let id = series.id("Remote");
             let details = details.remove(&id);
-            let label = |name| details.map_or("", |series| series.label(name));
+            let label = |name| details.as_ref().map_or("", |series| series.label(name));
             pb::Member {
                 id,
                 name: label("name").to_string(),
@@ -92,11 +92,11 @@ impl EndpointReport {
         })
     }
 
-    fn all_series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {
+    fn all_series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series> {
         Series::named(&self.metrics, name)
     }
 
-    pub(crate) fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series<'a>> {
+    pub(crate) fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Series> {
         self.all_series(name).take(SERIES_MAX)
     }
 
@@ -113,14 +113,12 @@ impl EndpointReport {
     /// Returns the upper bound, in seconds, of the bucket that holds the 99th percentile of the
     /// histogram `name`. Only observations made since `before` are counted.
     pub fn p99(&self, name: &str, before: Option<&EndpointReport>) -> Option<f64> {
+        let name = format!("{name}_bucket");
         let buckets = |report: &EndpointReport| -> Vec<(f64, f64)> {
-            let head = format!("{name}_bucket{{le=\"");
-            let of = |line: &str| {
-                let (bound, count) = line.strip_prefix(&head)?.split_once("\"} ")?;
-                Some((bound.replace("+Inf", "inf").parse().ok()?, count.parse().ok()?))
-            };
-            report.metrics.lines().filter_map(of).collect()
+            let bucket = |series: Series| Some((series.label("le").parse().ok()?, series.value));
+            report.series(&name).filter_map(bucket).collect()
         };
+
         let mut now = buckets(self);
         for ((_, count), (_, past)) in now.iter_mut().zip(before.map(buckets).unwrap_or_default()) {
             *count -= past;

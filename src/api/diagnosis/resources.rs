@@ -75,11 +75,12 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         cluster.responding.iter().filter(|member| member.is_led() || !cluster.has_leader())
     {
         let active = |name| member.report.series(name).filter(|series| series.value > 0.0);
-        alarms.extend(member.report.alarms());
+        alarms.extend(member.report.alarms().map(|(id, alarm)| (id, printable(alarm))));
         if cluster.keyspace.is_none() && member.report.status.is_err() {
             let exported = active("etcd_debugging_server_alarms");
             alarms.extend(
-                exported.map(|series| (series.id("server_id"), series.label("alarm_type"))),
+                exported
+                    .map(|series| (series.id("server_id"), printable(series.label("alarm_type")))),
             );
         }
         keyspaces.extend(
@@ -87,7 +88,7 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         );
     }
     for (id, alarm) in alarms {
-        match (id, alarm) {
+        match (id, alarm.as_str()) {
             (_, "NOSPACE") => nospace(cluster, id, found),
             (0, _) => found.add(
                 "alarm-corrupt",
@@ -225,7 +226,7 @@ fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
         let limits: BTreeMap<_, _> = member
             .report
             .series(limit)
-            .map(|series| (series.label("keyspace"), series.value))
+            .map(|series| (series.label("keyspace").to_string(), series.value))
             .collect();
         for size in member.report.series(size) {
             let name = size.label("keyspace");

@@ -7,6 +7,7 @@ use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
 use quorate::api::services::keyspaces::health::label;
+use quorate::telemetry::series::Series;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -72,7 +73,7 @@ pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
     let collect = async {
         for endpoint in ctl.connection.resolve_endpoints().await.unwrap_or_default() {
             let page = ctl.connection.metrics(&endpoint).await.unwrap_or_default();
-            names.extend(page.lines().filter_map(alarmed_keyspace));
+            names.extend(alarmed_keyspaces(&page));
         }
     };
     // Ignore a timeout: the keyspace list is still useful without the alarms of a slow member.
@@ -89,23 +90,22 @@ pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
     }
 }
 
-/// Returns the keyspace for which a line of `/metrics` reports an active alarm.
-fn alarmed_keyspace(line: &str) -> Option<String> {
-    let labels = line.strip_prefix("quorate_keyspace_alarms{keyspace=\"")?;
-    let (name, count) = labels.split_once("\"} ")?;
-    (count != "0").then(|| name.to_string())
+/// Returns the keyspaces for which a `/metrics` page reports an active alarm.
+fn alarmed_keyspaces(page: &str) -> impl Iterator<Item = String> {
+    let active = Series::named(page, "quorate_keyspace_alarms").filter(|series| series.value > 0.0);
+    active.map(|series| series.label("keyspace").to_string())
 }
 
 /// Returns the unhealthy keyspaces according to the first endpoint that serves `/metrics`.
 pub async fn from_any_metrics(ctl: &Ctl) -> Result<Vec<pb::Keyspace>, Failure> {
     for endpoint in ctl.connection.resolve_endpoints().await? {
         if let Ok(page) = ctl.connection.metrics(&endpoint).await {
-            let keyspace = |(name, state): (&str, State)| pb::Keyspace {
-                name: name.to_string(),
+            let keyspace = |(name, state): (String, State)| pb::Keyspace {
+                name,
                 health: Some(pb::KeyspaceHealth { state: state as i32, ..Default::default() }),
                 ..Default::default()
             };
-            let by_name: BTreeMap<&str, State> = labelled(&page).collect();
+            let by_name: BTreeMap<String, State> = labelled(&page).collect();
             return Ok(by_name.into_iter().map(keyspace).collect());
         }
     }
