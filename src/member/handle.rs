@@ -9,6 +9,7 @@
 
 use super::keyspace_limits::KeyspaceLimiter;
 use super::logins::Login;
+use super::metrics::write_long_reads;
 use super::watches::WatchStream;
 use super::{GroupStats, NodeHandle, Shared};
 use crate::telemetry::logger::EventLogger;
@@ -342,13 +343,8 @@ impl NodeHandle {
     /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
-        self.shared.frontend.metrics.write_to(
-            page,
-            self.shared.node,
-            &peers,
-            &self.shared.frontend.long_reads,
-        );
-
+        self.shared.frontend.metrics.write_to(page, self.shared.node, &peers);
+        write_long_reads(page, &self.shared.frontend.long_reads);
         self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
 
         write_disk_stalls(page, |file| self.disk_stalled_for(file));

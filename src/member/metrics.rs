@@ -1,27 +1,10 @@
-//! Writes a member's metrics, with those of its long-read worker.
+//! Writes the metrics of a member's long-read worker.
 
 use super::long_reads::LongReadQueue;
-use crate::telemetry::metrics::{Metrics, Page, Type};
-use quorate_engine::runtime::peers::PeerStatus;
-use quorate_kv::types::NodeId;
-use std::collections::BTreeMap;
+use crate::telemetry::metrics::{Page, Type};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-impl Metrics {
-    /// Writes all metrics of the member `local`, including the transport's counters, to `page`.
-    pub fn write_to(
-        &self,
-        page: &mut Page,
-        local: NodeId,
-        now: &BTreeMap<NodeId, PeerStatus>,
-        queue: &LongReadQueue,
-    ) {
-        self.write_own(page, local, now);
-        long_reads(page, queue);
-    }
-}
-
-fn long_reads(page: &mut Page, queue: &LongReadQueue) {
+pub(super) fn write_long_reads(page: &mut Page, queue: &LongReadQueue) {
     let (running, waiting) = queue.now();
     let counters = &queue.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

@@ -56,6 +56,17 @@ use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::codegen::{Body, Service, StdError, http};
 
+/// The body of a request, whether it comes from a connection or from this member.
+pub trait RequestBody:
+    Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static
+{
+}
+
+impl<B> RequestBody for B where
+    B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static
+{
+}
+
 /// Handles the requests of one client thread. The server clones the handler for each request, so
 /// cloning must be cheap.
 pub trait RequestHandler: Clone + Send + Sync + 'static {
@@ -63,9 +74,11 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     type Future: Future<Output = http::Response<Self::Body>> + Send + Unpin + 'static;
 
     /// Handles one request. `via` describes the connection that the request arrived on.
-    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> Self::Future
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
+    fn answer<B: RequestBody>(
+        &self,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> Self::Future;
 
     /// Returns whether the response to `path` is a stream of lines.
     fn responds_in_lines(&self, _path: &str) -> bool {

@@ -4,15 +4,13 @@
 use super::provisional::Provisional;
 use super::routes::Location;
 use super::{Front, ResponseFuture, peer_port, web_pages};
-use crate::api::connection::server::{ConnectionInfo, Serves};
+use crate::api::connection::server::{ConnectionInfo, RequestBody, Serves};
 use crate::api::routing::keyspace_selection::Selectors;
 use crate::api::routing::refusal::{is_grpc, refusal};
-use bytes::Bytes;
 use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use std::future::ready;
 use std::sync::Arc;
 use tonic::codegen::http::{self, StatusCode, header};
-use tonic::codegen::{Body, StdError};
 
 /// With this header, the console asks its own member to pass a request on to the member that has this
 /// client URL. The other members refuse a page whose address they do not know, such as a port forward.
@@ -20,14 +18,11 @@ const MEMBER_HEADER: &str = "quorate-member";
 
 impl Front {
     /// Handles a request that a client has sent to this member.
-    pub(super) fn enter<B>(
+    pub(super) fn enter<B: RequestBody>(
         &self,
         mut request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let is_rpc = is_grpc(&request) && via.serves.grpc();
         if !is_rpc || request.headers().contains_key(header::ORIGIN) {
             let hosts = self.0.known_hosts();
@@ -62,15 +57,12 @@ impl Front {
     }
 
     /// Handles a request for the keyspace that this member, or a forwarding one, has selected.
-    pub(super) fn enter_keyspace<B>(
+    pub(super) fn enter_keyspace<B: RequestBody>(
         &self,
         keyspace: Option<String>,
         request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         match keyspace {
             None => self.handle_locally(request, via),
             Some(name) if via.serves == Serves::Strangers && name != DEFAULT_KEYSPACE => {
@@ -80,15 +72,12 @@ impl Front {
         }
     }
 
-    fn pass_to_member<B>(
+    fn pass_to_member<B: RequestBody>(
         &self,
         is_default_keyspace: bool,
         request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let node = self.node();
         let url = &request.headers()[MEMBER_HEADER];
         let root = node.cluster_state();

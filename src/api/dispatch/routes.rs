@@ -10,7 +10,7 @@ use crate::api::admission::authentication::{CertificateName, Credentials, admit}
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
 use crate::api::admission::stream_rights::{Right, StreamRight};
-use crate::api::connection::server::{ConnectionInfo, Hop, RequestHandler, Serves};
+use crate::api::connection::server::{ConnectionInfo, Hop, RequestBody, RequestHandler, Serves};
 use crate::api::routing::forwarding;
 use crate::api::routing::forwarding::RelayChannel;
 use crate::api::routing::keyspace_selection::{Context, Selectors};
@@ -19,7 +19,6 @@ use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
 use crate::member::Outage;
-use bytes::Bytes;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
@@ -34,7 +33,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
-use tonic::codegen::{Body, StdError, http};
+use tonic::codegen::http;
 
 /// A cache of where each keyspace is served. It is derived from the cluster state `root`, and is
 /// reset whenever that state changes.
@@ -67,10 +66,11 @@ impl RequestHandler for Front {
     type Body = CountedBody;
     type Future = ResponseFuture;
 
-    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    fn answer<B: RequestBody>(
+        &self,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture {
         if !via.is_relayed {
             return self.enter(request, via);
         }
@@ -107,15 +107,12 @@ impl RequestHandler for Front {
 }
 
 impl Front {
-    pub(super) fn route_by_name<B>(
+    pub(super) fn route_by_name<B: RequestBody>(
         &self,
         name: String,
         request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         if name.starts_with(AS_ROOT_OF) && is_grpc(&request) {
             self.route_as_root(name, request, via.clone())
         } else if self.0.node.is_current() || name == DEFAULT_KEYSPACE {
@@ -151,15 +148,12 @@ impl Front {
         front.clone().map(Location::Local).or_else(evicted).ok_or(ApiError::KeyspaceElsewhere)
     }
 
-    fn route<B>(
+    fn route<B: RequestBody>(
         &self,
         name: String,
         request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         match self.find(&name, via) {
             Ok(found) => self.dispatch(found, &name, request, via),
             Err(_) => self.route_after_wait(name, None, request, via.clone()),
@@ -169,15 +163,12 @@ impl Front {
     /// Waits until this member's replica of the root group (the Raft group that holds the list of
     /// keyspaces) has caught up, and then routes the request. An outdated list could map `name` to
     /// the wrong keyspace or to the wrong members.
-    fn route_when_current<B>(
+    fn route_when_current<B: RequestBody>(
         &self,
         name: String,
         request: http::Request<B>,
         via: ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         ResponseFuture::of(async move {
             if in_flight.is_over_limit() {
@@ -199,15 +190,12 @@ impl Front {
 
     /// Lets an administrator of the default keyspace act as `identity`, the root user of a named one. A
     /// standby forwards its clients' requests in this way.
-    fn route_as_root<B>(
+    fn route_as_root<B: RequestBody>(
         &self,
         identity: String,
         mut request: http::Request<B>,
         mut via: ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         let mut extensions = http::Extensions::new();
         if let Some(name) = via.certificate.replace(CertificateName(identity.clone())) {
@@ -240,16 +228,13 @@ impl Front {
     /// is set, the keyspace was evicted from memory, and this waits until that Raft group is loaded
     /// again. If `evicted` is `None`, this member does not know the name. It then waits for a read
     /// barrier, in case the keyspace was just created through another member.
-    fn route_after_wait<B>(
+    fn route_after_wait<B: RequestBody>(
         &self,
         name: String,
         evicted: Option<GroupId>,
         request: http::Request<B>,
         via: ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         ResponseFuture::of(async move {
             if in_flight.is_over_limit() {
@@ -284,16 +269,13 @@ impl Front {
         })
     }
 
-    pub(super) fn dispatch<B>(
+    pub(super) fn dispatch<B: RequestBody>(
         &self,
         found: Location,
         name: &str,
         request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         if let Err(status) = Provisional::confirm(&request) {
             return ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)));
         }
@@ -319,14 +301,11 @@ impl Front {
         })
     }
 
-    pub(super) fn handle_locally<B>(
+    pub(super) fn handle_locally<B: RequestBody>(
         &self,
         mut request: http::Request<B>,
         via: &ConnectionInfo,
-    ) -> ResponseFuture
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
-    {
+    ) -> ResponseFuture {
         let counters = &self.0.setup.counters;
         let in_flight = InFlight::new(&via.load, counters).with_headers(request.headers());
         if let Some(name) = certificate_in(self.0.keyspace.as_deref(), via) {

@@ -85,7 +85,7 @@ pub(crate) fn write_verdicts(page: &mut Page, verdicts: &Verdicts) {
 impl Metrics {
     /// Writes all of the member's metrics, including the transport's counters, to `page`. `local`
     /// is this member's ID.
-    pub(crate) fn write_own(
+    pub(crate) fn write_to(
         &self,
         page: &mut Page,
         local: NodeId,
