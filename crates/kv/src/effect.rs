@@ -1,10 +1,9 @@
 //! The changes that applied commands report, and the etcd-specific outputs (effects) of the core
 //! and the apply worker.
 
-use super::mvcc::LeaseChange;
 use super::retention::Progress;
 use super::types::auth::TokenChange;
-use super::types::reply::Event;
+use super::types::reply::{Event, LeaseChange};
 use super::types::skipped::SkippedRevisions;
 use super::types::{GroupId, KeyRange, LogIndex};
 
@@ -53,9 +52,7 @@ pub enum KvEffect {
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
     /// A keyspace that has a source, or had one before this batch, has a new view.
-    #[doc(hidden)]
     Followed(GroupId),
     /// A count that the frontend runs, because it may read the disk (`KvExtension::has_reader`).
-    #[doc(hidden)]
     Count(GroupId, Box<super::action::Counting>),
 }

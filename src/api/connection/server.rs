@@ -56,6 +56,17 @@ use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::codegen::{Body, Service, StdError, http};
 
+/// The body of a request, whether it comes from a connection or from this member.
+pub trait RequestBody:
+    Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static
+{
+}
+
+impl<B> RequestBody for B where
+    B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static
+{
+}
+
 /// Handles the requests of one client thread. The server clones the handler for each request, so
 /// cloning must be cheap.
 pub trait RequestHandler: Clone + Send + Sync + 'static {
@@ -63,24 +74,23 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
     type Future: Future<Output = http::Response<Self::Body>> + Send + Unpin + 'static;
 
     /// Handles one request. `via` describes the connection that the request arrived on.
-    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> Self::Future
-    where
-        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
+    fn answer<B: RequestBody>(
+        &self,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> Self::Future;
 
     /// Returns whether the response to `path` is a stream of lines.
-    #[doc(hidden)]
     fn responds_in_lines(&self, _path: &str) -> bool {
         false
     }
 
     /// Returns the member's election timeout, from which the server derives its own waits.
-    #[doc(hidden)]
     fn election_timeout(&self) -> Duration {
         Duration::from_secs(1)
     }
 
     /// Returns whether this member gets less CPU time than it needs, unlike another one.
-    #[doc(hidden)]
     fn is_starved(&self) -> bool {
         false
     }
@@ -263,7 +273,6 @@ impl Server {
 
     /// Stops accepting connections, and waits until the open ones have finished their requests. An
     /// HTTP/2 client gets a GOAWAY frame, and sends its next requests elsewhere. Cancel-safe.
-    #[doc(hidden)]
     pub async fn drain(&mut self) {
         self.stops.iter().for_each(|stop| _ = stop.drain.set(()));
         for (_, ended) in self.threads.iter_mut().filter(|(_, ended)| !ended.is_terminated()) {

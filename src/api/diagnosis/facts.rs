@@ -98,7 +98,7 @@ pub struct Cluster<'a> {
     /// Members that were added, and have never published their names.
     pub unstarted: BTreeSet<u64>,
     /// For each refused member and each reason, the members that refuse it.
-    pub refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>>,
+    pub refused: BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>>,
     names: BTreeMap<u64, String>,
 }
 
@@ -173,18 +173,14 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> {
-    let mut refused: BTreeMap<u64, BTreeMap<&'a str, BTreeSet<u64>>> = BTreeMap::new();
+fn refusals(responding: &[Member<'_>]) -> BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>> {
+    let mut refused: BTreeMap<u64, BTreeMap<String, BTreeSet<u64>>> = BTreeMap::new();
     for member in responding {
-        let current = member.report.series("quorate_peer_refused");
-        let current = current.map(|series| {
-            (series.id("Remote"), series.label("by") == "remote", series.label("reason"))
-        });
-        // Release 0.2 exports only this reason.
-        let older = member.report.series("quorate_peer_initial_state_mismatch");
-        for (peer, by_peer, reason) in
-            current.chain(older.map(|series| (series.id("Remote"), false, "initial_state")))
-        {
+        for series in member.report.series("quorate_peer_refused") {
+            let peer = series.id("Remote");
+            let by_peer = series.label("by") == "remote";
+            let reason = series.label("reason");
+
             let is_left_out = match reason {
                 // Each side refuses the other. The one without a leader is left out.
                 "initial_state" | "cluster_id" | "forked" => !member.is_led(),
@@ -197,7 +193,7 @@ fn refusals<'a>(responding: &[Member<'a>]) -> BTreeMap<u64, BTreeMap<&'a str, BT
                 _ => by_peer,
             };
             let (id, by) = if is_left_out { (member.id, peer) } else { (peer, member.id) };
-            refused.entry(id).or_default().entry(reason).or_default().insert(by);
+            refused.entry(id).or_default().entry(reason.to_string()).or_default().insert(by);
         }
     }
     refused

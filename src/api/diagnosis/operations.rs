@@ -49,21 +49,21 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
 
 /// Reports the operations that the root group records. Returns whether one is a member's removal.
 fn replicated(cluster: &Cluster<'_>, found: &mut Diagnosis) -> bool {
-    // Release 0.2 does not export the operations, so prefer a newer member.
+    // The operations are known only from the metrics, so prefer a member that has served those.
     let observer = cluster.responding.iter().max_by_key(|member| {
         (member.serves(), member.report.gauge("quorate_cluster_id").is_some(), member.rank())
     });
     let Some(observer) = observer else { return false };
-    let mut pending: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    let mut pending: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for series in observer.report.series("quorate_operation_pending") {
-        pending.entry(series.label("operation")).or_default().push(series);
+        pending.entry(series.label("operation").to_string()).or_default().push(series);
     }
     const MOVES: &str = "`quorate ctl keyspace placement` shows the moves. They continue by \
                          themselves while each keyspace has a quorum and a member to move to";
     for (operation, series) in &pending {
         let members = cluster.names(series.iter().map(|series| series.id("subject")));
         let subjects = list(series.iter().map(|series| printable(series.label("subject"))));
-        let (what, remedy) = match *operation {
+        let (what, remedy) = match operation.as_str() {
             "member_removal" => (
                 format!("the removal of {members}"),
                 "it completes by itself once every keyspace has given up its replica there, for \

@@ -1,11 +1,13 @@
 //! Converts an RPC's response from gRPC frames and trailers to JSON and an HTTP status.
 
 use super::json_writer::Writer;
-use super::{METADATA_PREFIX, Once, StreamBody, json};
+use super::{METADATA_PREFIX, StreamBody, json};
 use crate::api::responses::large_response::EarlyCheck;
 use crate::api::responses::step_stream::unfold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http_body_util::Full;
 use prost_reflect::MessageDescriptor;
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix};
 use quorate_etcd_api::{LEFT_OUT_HEADER, MISSING_HEADER, UNCONFIRMED_HEADER};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -150,7 +152,7 @@ pub fn refusal(status: &Status) -> Response<TonicBody> {
 }
 
 fn buffered_response(status: u16, text: Bytes) -> Response<TonicBody> {
-    json_response(status, TonicBody::new(Once(Some(text))))
+    json_response(status, TonicBody::new(Full::new(text)))
 }
 
 fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
@@ -163,9 +165,6 @@ fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
     headers.insert(name, HeaderValue::from_static("application/grpc"));
     response
 }
-
-/// Length of the gRPC message prefix: a compression flag and a four-byte length.
-const PREFIX_BYTES: usize = 5;
 
 /// Returns the error for a response that ended with `status` before its last message was complete.
 /// The result is never `Code::Ok`, which the client would receive as HTTP status 200.
@@ -210,14 +209,12 @@ impl Messages {
     /// ended successfully.
     async fn length(&mut self) -> Result<Option<usize>, Status> {
         loop {
-            if let Some((&[compressed, a, b, c, d], _)) =
-                self.buffer.split_first_chunk::<PREFIX_BYTES>()
-            {
-                if compressed != 0 {
+            if let Some(prefix) = Prefix::decode(&self.buffer) {
+                if prefix.is_compressed {
                     let text = "the gRPC response is compressed, but compression was not requested";
                     return Err(Status::internal(text));
                 }
-                return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));
+                return Ok(Some(prefix.message_bytes));
             }
             match &self.final_status {
                 Some(status) if status.code() == Code::Ok && self.buffer.is_empty() => {

@@ -9,7 +9,6 @@ mod recent;
 pub(crate) mod refusals;
 mod text;
 
-#[doc(inline)]
 pub use quorate_engine::metrics::{Histogram, Page, Type};
 pub(crate) use recent::SLOW_FSYNC;
 pub(crate) use text::{write_disk_stalls, write_outage, write_verdicts};
@@ -19,8 +18,7 @@ use quorate_engine::core::full_disk::DiskReport;
 use quorate_engine::io::Mono;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::AppliedBatch;
-use quorate_kv::mvcc::LeaseChange;
-use quorate_kv::types::reply::EventKind;
+use quorate_kv::types::reply::{EventKind, LeaseChange};
 use quorate_kv::types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Mutex;

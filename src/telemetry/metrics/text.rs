@@ -85,7 +85,7 @@ pub(crate) fn write_verdicts(page: &mut Page, verdicts: &Verdicts) {
 impl Metrics {
     /// Writes all of the member's metrics, including the transport's counters, to `page`. `local`
     /// is this member's ID.
-    pub(crate) fn write_own(
+    pub(crate) fn write_to(
         &self,
         page: &mut Page,
         local: NodeId,
@@ -110,7 +110,10 @@ impl Metrics {
             Type::Gauge,
             "Bytes of disk space available, reported separately for the store file and the WAL.",
         );
-        files.iter().for_each(|(file, free, _)| page.value(name, &[("file", file)], free));
+        for (file, free, _) in files {
+            page.value(name, &[("file", file)], free);
+        }
+
         let name = "quorate_disk_full";
         page.family(
             name,

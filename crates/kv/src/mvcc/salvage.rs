@@ -34,7 +34,6 @@ const LEASE_TTL_SECONDS: i64 = 3600;
 
 /// Something that a salvaged keyspace lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Loss {
     /// This key is lost. Its latest value was written at this revision.
     Key(Bytes, i64),
@@ -197,17 +196,8 @@ fn get_intact(
 
 impl Keyspace {
     /// Copies the intact data of the keyspace `group` from the store `from` to the store `into`.
-    /// Returns the new keyspace and a list of what was lost.
-    pub fn salvage(
-        group: GroupId,
-        from: &Store,
-        into: &Store,
-    ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
-        Keyspace::salvage_with(group, from, &[], into)
-    }
-
-    /// Like `salvage`, but takes damaged data from the stores of `others` where they have it.
-    #[doc(hidden)]
+    /// Damaged data is taken from the stores of `others` where they have it. Returns the new keyspace
+    /// and a list of what was lost.
     pub fn salvage_with(
         group: GroupId,
         from: &Store,
