@@ -1,7 +1,6 @@
 //! The log messages for startup and shutdown: the version and settings, and the reason for exiting.
 //! The wording and field names are etcd's.
 
-use super::config::Extras;
 use super::config::{Config, InitialClusterState, joined};
 use super::memory_limit::Memory;
 use quorate::kv::types::etcd_version::ETCD_VERSION;
@@ -11,7 +10,7 @@ use std::time::Duration;
 /// Logs the version and the settings at startup. `initialized` is true if the data directory
 /// already belongs to a member, in which case the stored identity overrides the `--initial-*`
 /// flags.
-pub fn starting(config: &Config, extras: Extras, initialized: bool) {
+pub fn starting(config: &Config, apply_threads: usize, initialized: bool) {
     let members: Vec<String> = config
         .initial_cluster
         .iter()
@@ -45,9 +44,9 @@ pub fn starting(config: &Config, extras: Extras, initialized: bool) {
         "cgroup-memory-limit" = Memory::of_this_process().limit_bytes.unwrap_or(0),
         "cache-bytes" = config.cache_bytes,
         "client-threads" = config.client_threads,
-        "apply-threads" = extras.threads.apply,
-        "leader-priority" = extras.leader_priority,
-        "learner-serves-clients" = extras.learner_serves_clients,
+        "apply-threads" = apply_threads,
+        "leader-priority" = config.leader_priority,
+        "learner-serves-clients" = config.learner_serves_clients,
         "starting an etcd server"
     );
 }

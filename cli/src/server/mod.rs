@@ -25,7 +25,7 @@ pub(crate) mod systemd;
 pub use failure::Failure;
 
 use super::common::progress::Progress;
-use config::{Config, Extras};
+use config::Config;
 use failure::{Files, Stopped};
 use listeners::Listeners;
 use memory_limit::Memory;
@@ -42,6 +42,7 @@ use quorate::telemetry::logger::SlowThresholds;
 use quorate_engine::boot::{Bootstrap, probation};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::sockets::SocketOptions;
+use quorate_engine::io::tasks::Threads;
 use quorate_engine::io::{BoxFuture, Io, UnsyncedDisk, biased_select, descriptors, tokio_backend};
 use quorate_engine::multiraft::host::TrimPolicy;
 use quorate_engine::runtime::shared::ExitReason;
@@ -59,28 +60,27 @@ const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
 /// Runs the member until it receives a stop signal or fails.
 pub fn serve(config: &Config) -> Result<(), Failure> {
-    serve_with(config, Extras::default())
-}
-
-/// Like `serve`, with the settings that `Config` lacks.
-#[doc(hidden)]
-pub fn serve_with(config: &Config, extras: Extras) -> Result<(), Failure> {
     let mut restart = None;
-    let mut outcome = serve_once(config, extras, &mut restart);
+    let mut outcome = serve_once(config, &mut restart);
     // A member that has stopped a second cluster joins the first one if it has already been replaced.
     // Otherwise this start is refused, with the remedy.
     if restart.is_some() {
-        outcome = serve_once(config, extras, &mut restart);
+        outcome = serve_once(config, &mut restart);
     }
     lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
     logging::flush();
     outcome
 }
 
+/// The same as `serve`. It remains only while `main` calls it.
+pub fn serve_with(config: &Config, _: config::Extras) -> Result<(), Failure> {
+    serve(config)
+}
+
 /// A request to start the member again. It holds a `stop_signal`, so that none is lost in between.
 type Restart = Option<BoxFuture<()>>;
 
-fn serve_once(config: &Config, extras: Extras, restart: &mut Restart) -> Result<(), Failure> {
+fn serve_once(config: &Config, restart: &mut Restart) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .on_thread_park(quorate_engine::io::memory::release_freed)
@@ -88,7 +88,8 @@ fn serve_once(config: &Config, extras: Extras, restart: &mut Restart) -> Result<
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = Memory::of_this_process().usable_cores(cores);
-    let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), extras.threads, cores);
+    let threads = Threads { apply: config.apply_threads };
+    let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), threads, cores);
     if config.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
         io.disk = Arc::new(UnsyncedDisk);
@@ -108,7 +109,7 @@ fn serve_once(config: &Config, extras: Extras, restart: &mut Restart) -> Result<
     }
     let (mut outcome, mut io) = (Ok(()), io);
     let serve = async {
-        outcome = run(config, extras, &mut io, restart).await;
+        outcome = run(config, &mut io, restart).await;
         if let Err(stopped) = &outcome
             && stopped.is_fatal(config, &io).await
         {
@@ -121,12 +122,7 @@ fn serve_once(config: &Config, extras: Extras, restart: &mut Restart) -> Result<
     outcome.map_err(|stopped| stopped.failure)
 }
 
-async fn run(
-    config: &Config,
-    extras: Extras,
-    io: &mut Io,
-    restart: &mut Restart,
-) -> Result<(), Stopped> {
+async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), Stopped> {
     crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
@@ -135,11 +131,7 @@ async fn run(
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
     let store = config.data_dir.join("member/snap/db");
     let threads = io.tasks.threads().on(io.tasks.cores());
-    lifecycle_log::starting(
-        config,
-        Extras { threads, ..extras },
-        io.disk.exists(&store).unwrap_or(false),
-    );
+    lifecycle_log::starting(config, threads.apply, io.disk.exists(&store).unwrap_or(false));
     // `Stopped::is_fatal` needs the peers' TLS settings even if the files are refused.
     io.net = Arc::new(listeners::peer_dialer(config));
     let Plan { action, .. } = plan?;
@@ -164,8 +156,7 @@ async fn run(
     let next_stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let process = OsProcess { config, ports: Some(listeners.clients) };
-    let ended =
-        serving::serve_and_close((config, extras), options, &running, io, process, stop).await?;
+    let ended = serving::serve_and_close(config, options, &running, io, process, stop).await?;
     if probation::is_superseded(&*io.disk, &config.data_dir)
         && matches!(ended, ExitReason::IncarnationRefused)
     {

@@ -1,7 +1,7 @@
 //! Serves the clients of a member that has started, and stops it gracefully. The program and the
 //! simulator both run this code, and differ only in their `Process`.
 
-use super::config::{Config, Extras};
+use super::config::Config;
 use super::lifecycle_log;
 use quorate::api::admission::tokens::AuthOptions;
 use quorate::api::connection::server::Server;
@@ -57,14 +57,14 @@ pub trait Process {
 /// Serves clients until `stop` resolves or the member stops by itself, and then shuts the member down.
 /// Returns why it has stopped, or why it could not serve.
 pub async fn serve_and_close(
-    (config, extras): (&Config, Extras),
+    config: &Config,
     options: AuthOptions,
     running: &Running,
     io: &Io,
     process: impl Process,
     stop: impl Future<Output = ()>,
 ) -> Result<ExitReason, String> {
-    running.handle.configure_site(extras.leader_priority, extras.learner_serves_clients);
+    running.handle.configure_site(config.leader_priority, config.learner_serves_clients);
     let served = serve_clients(config, options, running, io, process, stop).await;
 
     // Shut down gracefully, even if serving failed.

@@ -88,6 +88,15 @@ impl FlagReader<'_> {
         default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
     }
 
+    /// Parses an integer flag that must be between 0 and `max`.
+    pub fn number_at_most(&mut self, name: &str, max: usize) -> usize {
+        let number: i64 = self.number(name, 0);
+        if number > max as i64 {
+            self.add_error(format!("--{name}={number} is too large: it must be at most {max}"));
+        }
+        number as usize
+    }
+
     fn warn_default_used(&mut self, name: &str) {
         let (text, defaults) = (self.raw_flags.value(name), RawFlags::default());
         let default = defaults.value(name);

@@ -3,7 +3,6 @@
 
 pub(crate) mod auth_token;
 pub(crate) mod discovery;
-mod extras;
 pub(crate) mod file;
 pub(crate) mod flag_reader;
 pub(crate) mod flag_table;
@@ -15,9 +14,6 @@ pub(crate) mod yaml;
 // These re-exports exist only for the fuzz target `server_config`.
 #[cfg(feature = "inside")]
 pub use {file::parse as parse_file, flag_table::flags as all_flags};
-
-#[doc(hidden)]
-pub use extras::Extras;
 
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
@@ -37,6 +33,7 @@ pub(crate) use quorate::startup::joined;
 use quorate::startup::{ClusterOptions, Location, Names};
 pub use quorate::startup::{InitialClusterState, InitialMember};
 use quorate_engine::tls::TlsOptions;
+use quorate_engine::types::limits::{APPLY_THREADS_MAX, LEADER_PRIORITY_MAX};
 use quorate_engine::types::url::Url;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -101,10 +98,14 @@ pub struct Config {
     pub heartbeat_ms: u64,
     pub election_ms: u64,
     pub pre_vote: bool,
+    /// Leadership moves to the available voters with the highest priority.
+    pub leader_priority: u8,
     pub snapshot_count: u64,
     /// Number of applied Raft entries that are kept so that lagging followers can catch up.
     pub catchup_entries: u64,
     pub learners_max: usize,
+    /// Whether a learner serves all requests, instead of only serializable reads.
+    pub learner_serves_clients: bool,
     pub lost_ms: u64,
     pub hold_cluster_version: bool,
     pub finalize_upgrade_after_ms: u64,
@@ -149,6 +150,8 @@ pub struct Config {
     pub lease_checkpoints: bool,
     /// Number of threads that serve clients; at least 1.
     pub client_threads: usize,
+    /// Number of threads that apply log entries; with 0, the engine derives it from the cores.
+    pub apply_threads: usize,
 
     pub log: LogOptions,
     /// A warning is logged if applying a request takes longer than this many milliseconds.
@@ -157,6 +160,15 @@ pub struct Config {
     pub warning_request_ms: u64,
     pub metrics_extensive: bool,
     pub traces: Option<TraceOptions>,
+}
+
+/// Holds no setting. It remains only while `server_settings` returns it.
+pub struct Extras;
+
+impl Extras {
+    pub(crate) fn of(_: &RawFlags) -> Extras {
+        Extras
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,7 +190,6 @@ impl Config {
     pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
-        Extras::read(&mut reader);
         warnings.append(&mut reader.warnings);
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
         match lines.is_empty() {
@@ -416,6 +427,10 @@ impl Config {
                     false
                 }
             },
+            apply_threads: flags.number_at_most("apply-threads", APPLY_THREADS_MAX),
+            leader_priority: flags.number_at_most("leader-priority", LEADER_PRIORITY_MAX.into())
+                as u8,
+            learner_serves_clients: flags.switch("learner-serves-clients"),
         }
     }
 
@@ -736,6 +751,27 @@ pub(crate) mod tests {
         let with = |arg| config(&[arg]).expect(arg);
         assert_eq!(with("--watch-progress-notify-interval=10ms").progress_interval_ms, 100);
         assert_eq!(with("--grpc-keepalive-timeout=0").keepalive.interval_ms, 0);
+    }
+
+    #[test]
+    fn the_apply_threads_and_the_role_of_the_member_are_read() {
+        let read = |args: &[&str]| {
+            config(args).map(|c| (c.apply_threads, c.leader_priority, c.learner_serves_clients))
+        };
+        let default_priority = quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
+        assert_eq!(read(&[]), Ok((0, default_priority, false)));
+
+        let args = ["--apply-threads=64", "--leader-priority=100", "--learner-serves-clients"];
+        assert_eq!(read(&args), Ok((64, 100, true)));
+
+        for (arg, part) in [
+            ("--apply-threads=65", "must be at most 64"),
+            ("--leader-priority=256", "must be at most 100"),
+            ("--leader-priority=-1", "must be at least 0"),
+        ] {
+            let error = read(&[arg]).expect_err(arg).to_string();
+            assert!(error.contains(part), "{error}");
+        }
     }
 
     #[test]
