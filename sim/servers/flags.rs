@@ -5,8 +5,8 @@ use super::net::address;
 use super::plan::DAMAGES;
 use super::world::Role;
 use crate::plan::{MS, Plan, pick};
-use quorate_cli::server::config::{Config, Extras};
-use quorate_cli::server_settings;
+use quorate_cli::server::config::Config;
+use quorate_cli::server_config;
 use std::collections::BTreeMap;
 
 type Flags = BTreeMap<&'static str, String>;
@@ -63,12 +63,7 @@ pub fn initial_cluster(members: usize) -> String {
 }
 
 /// Builds and parses the command line of process `number` on `host`. `extra` overrides the other flags.
-pub fn parse(
-    plan: &Plan,
-    (host, number): (usize, u64),
-    role: Role,
-    extra: Flags,
-) -> (Config, Extras) {
+pub fn parse(plan: &Plan, (host, number): (usize, u64), role: Role, extra: Flags) -> Config {
     let client_url = format!("http://{}", authority(host));
     let token = if role == Role::Foreign { "another" } else { TOKEN };
     let mut flags = Flags::from([
@@ -100,8 +95,8 @@ pub fn parse(
     }
 
     let args = flags.iter().map(|(name, value)| format!("--{name}={value}").into());
-    match server_settings(args, []) {
-        Ok((config, extras, _)) => (config, extras),
+    match server_config(args, []) {
+        Ok((config, _)) => config,
         Err(exit) => panic!("invalid server flags: {}", exit.err),
     }
 }

@@ -176,7 +176,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         return End::Member(ExitReason::Asked);
     };
 
-    let (config, extras) = flags::parse(&plan, (host, number), role, extra);
+    let config = flags::parse(&plan, (host, number), role, extra);
     let mut options = server::startup_options(&config);
     options.boot = with_small_limits(&plan.of_process(number), options.boot);
     // A write that exceeds this limit is never accepted, and restores send large chunks.
@@ -208,7 +208,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let stop = async move { _ = stop_signal.wait().await };
 
     let auth = AuthOptions { bcrypt_cost: config.bcrypt_cost, ..AuthOptions::default() };
-    let ended = serving::serve_and_close((&config, extras), auth, &running, &io, process, stop);
+    let ended = serving::serve_and_close(&config, auth, &running, &io, process, stop);
     ended.await.map_or_else(End::Refused, End::Member)
 }
 
