@@ -3,14 +3,14 @@
 
 use crate::input::{join, parts};
 use quorate::startup::Names;
-use quorate_cli::server::config::{Config, flags, parse_file};
+use quorate_cli::server::config::{Config, file, flag_table, flags};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 pub fn run(data: &[u8]) -> bool {
     let text = |bytes: &[u8]| OsString::from_vec(bytes.to_vec());
     let parsed = match &parts(data)[..] {
-        [file] => parse_file(file).ok(),
+        [content] => file::parse(content).ok(),
         words => {
             let (env, args): (Vec<&[u8]>, Vec<&[u8]>) =
                 words.iter().partition(|word| word.starts_with(b"ETCD_"));
@@ -45,7 +45,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         br#"{"name": "m1", "election-timeout": 2e3, "pre-vote": true}"#.to_vec(),
     ];
     // Show the fuzzer the name and the default of every flag.
-    for flag in quorate_cli::server::config::all_flags().filter(|flag| !flag.default.is_empty()) {
+    for flag in flag_table::flags().filter(|flag| !flag.default.is_empty()) {
         let seed = join([format!("--{}={}", flag.name, flag.default), "--pre-vote".to_string()]);
         seeds.extend(run(&seed).then_some(seed));
     }

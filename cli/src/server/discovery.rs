@@ -7,7 +7,7 @@
 //! and Quorate members can read them.
 
 use super::config::discovery::Discovery;
-use super::config::{Config, InitialMember, joined, parse_cluster};
+use super::config::{Config, parse_cluster};
 use crate::client::connection::Connection;
 use crate::client::text;
 use crate::common::dns_srv::{records, resolver};
@@ -16,7 +16,7 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::request_op::Request;
 use quorate::api::proto::etcdserverpb::response_op::Response;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb};
-use quorate::startup::Names;
+use quorate::startup::{InitialMember, Names, joined};
 use quorate_engine::cluster::membership;
 use quorate_engine::io::Io;
 use quorate_engine::types::url::Url;

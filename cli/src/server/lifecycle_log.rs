@@ -1,9 +1,10 @@
 //! The log messages for startup and shutdown: the version and settings, and the reason for exiting.
 //! The wording and field names are etcd's.
 
-use super::config::{Config, InitialClusterState, joined};
+use super::config::Config;
 use super::memory_limit::Memory;
 use quorate::kv::types::etcd_version::ETCD_VERSION;
+use quorate::startup::{InitialClusterState, joined};
 use quorate_engine::types::version::QUORATE_VERSION;
 use std::time::Duration;
 

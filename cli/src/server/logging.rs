@@ -138,7 +138,6 @@ pub(super) fn flush() {
 }
 
 /// Writes plain text to standard error after the queued lines, waiting a limited time for it.
-#[doc(hidden)]
 pub fn write_error(text: &str) {
     let text = &String::from_iter(text.split_inclusive('\n').map(shortened));
     let Some(stderr) = QUEUES.get().and_then(|queues| queues.last()) else {
@@ -153,7 +152,6 @@ pub fn write_error(text: &str) {
 
 /// Replaces the default panic hook, which would hang on a blocked standard error and so keep a
 /// broken member from exiting.
-#[doc(hidden)]
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
         let (thread, trace) = (std::thread::current(), Backtrace::capture());
@@ -247,7 +245,7 @@ fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
 
 /// A `tracing` layer that formats events as lines. The clock and the writer are parameters, so that
 /// tests can replace them.
-pub struct Lines<C, W> {
+struct Lines<C, W> {
     level: LevelFilter,
     format: Format,
     /// Returns the wall-clock time in microseconds since the Unix epoch.

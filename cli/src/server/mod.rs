@@ -7,7 +7,6 @@
 pub mod config;
 pub(crate) mod discovery;
 mod failure;
-pub mod force_new_cluster;
 pub(crate) mod lifecycle_log;
 pub(crate) mod listeners;
 mod log_budget;
@@ -17,7 +16,6 @@ pub mod logging;
 pub(crate) mod memory_limit;
 mod os_process;
 pub(crate) mod reverse_dns;
-#[doc(hidden)]
 pub mod serving;
 mod source_dialer;
 pub(crate) mod systemd;
@@ -234,7 +232,7 @@ fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::
 
 /// Builds the `StartConfig`, which holds the member's settings other than those for its data
 /// directory.
-pub fn start_config(config: &Config) -> StartConfig {
+fn start_config(config: &Config) -> StartConfig {
     StartConfig {
         listen_peers: config.listen_peer_urls.iter().map(Url::address).collect(),
         peer_urls: config.advertise_peer_urls.iter().map(Url::to_string).collect(),
@@ -261,7 +259,6 @@ pub fn start_config(config: &Config) -> StartConfig {
 }
 
 /// Builds the options for the client ports, without TLS.
-#[doc(hidden)]
 pub fn server_options(config: &Config) -> ServerOptions {
     ServerOptions {
         secure: None,

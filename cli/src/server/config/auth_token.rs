@@ -27,7 +27,7 @@ const TTL_MS_DEFAULT: u64 = 5 * 60 * 1000;
 impl TokenOptions {
     /// Parses `simple`, or `jwt,key=value,...` with etcd's option names.
     pub fn parse(text: &str) -> Result<TokenOptions, ConfigError> {
-        let invalid = |why: String| ConfigError::new(format!("--auth-token={text}: {why}"));
+        let invalid = |why: String| ConfigError(format!("--auth-token={text}: {why}"));
         let (kind, rest) = text.split_once(',').unwrap_or((text, ""));
         let mut given = BTreeMap::new();
         for option in rest.split(',').filter(|option| !option.is_empty()) {

@@ -231,7 +231,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         // replacing an empty token with the default would change the cluster and member IDs, which
         // are derived from the token.
         (name, Some("")) if name != "initial-cluster-token" => {}
-        (name, Some(text)) => drop(raw_flags.set(name, text.to_string())),
+        (name, Some(text)) => raw_flags.set(name, text.to_string()),
     }
 }
 

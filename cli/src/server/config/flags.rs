@@ -6,9 +6,8 @@
 //! for a boolean flag, and the last occurrence wins. A flag can also be set as `ETCD_FLAG_NAME`,
 //! but setting both is an error. Errors are collected, so that they can all be reported at once.
 
-pub use super::version::version;
-
 use super::flag_table::{Flag, GROUPS, OBSOLETE, Support, V2, Value, flags};
+use super::version::version;
 use crate::Exit;
 use crate::common::go_duration::nanos;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,17 +102,12 @@ impl RawFlags {
         }
     }
 
-    /// Sets a flag by any of its names. Returns false if the name is unknown.
-    pub fn set(&mut self, name: &str, value: String) -> bool {
-        match find(name) {
-            Some(flag) => {
-                self.values.insert(flag.name, value);
-                self.raw_paths.remove(flag.name);
-                self.lists.remove(flag.name);
-                true
-            }
-            None => OBSOLETE.contains(&name),
-        }
+    /// Sets a flag by any of its names. An unknown name is ignored.
+    pub(crate) fn set(&mut self, name: &str, value: String) {
+        let Some(flag) = find(name) else { return };
+        self.values.insert(flag.name, value);
+        self.raw_paths.remove(flag.name);
+        self.lists.remove(flag.name);
     }
 
     /// Records an error for each restriction in `replaced` that these settings from a file lack.
@@ -397,7 +391,7 @@ The member refuses to start if a flag marked [not supported] is set to a non-def
 const HELP_INDENT: &str = "      ";
 const HELP_WIDTH: usize = 100;
 
-pub fn help() -> String {
+fn help() -> String {
     let mut out = String::from(HELP_HEAD);
     for (heading, flags) in GROUPS {
         out += &format!("\n{heading}:\n");

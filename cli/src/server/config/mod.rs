@@ -3,17 +3,13 @@
 
 pub(crate) mod auth_token;
 pub(crate) mod discovery;
-pub(crate) mod file;
+pub mod file;
 pub(crate) mod flag_reader;
-pub(crate) mod flag_table;
+pub mod flag_table;
 pub mod flags;
 pub(crate) mod tls;
 pub(crate) mod version;
 pub(crate) mod yaml;
-
-// These re-exports exist only for the fuzz target `server_config`.
-#[cfg(feature = "inside")]
-pub use {file::parse as parse_file, flag_table::flags as all_flags};
 
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
@@ -29,9 +25,7 @@ use quorate::api::routing::naming;
 use quorate::kv::compactor::Retention;
 use quorate::kv::types::keyspace::is_keyspace_name;
 use quorate::kv::types::limits::QUOTA_BYTES_DEFAULT;
-pub(crate) use quorate::startup::joined;
-use quorate::startup::{ClusterOptions, Location, Names};
-pub use quorate::startup::{InitialClusterState, InitialMember};
+use quorate::startup::{ClusterOptions, InitialClusterState, InitialMember, Location, Names};
 use quorate_engine::tls::TlsOptions;
 use quorate_engine::types::limits::{APPLY_THREADS_MAX, LEADER_PRIORITY_MAX};
 use quorate_engine::types::url::Url;
@@ -130,7 +124,6 @@ pub struct Config {
     pub concurrent_streams_max: u32,
     pub keepalive: Keepalive,
     pub reuse_port: bool,
-    pub reuse_address: bool,
     /// Whether the JSON gateway is enabled.
     pub grpc_gateway: bool,
     pub console: bool,
@@ -174,12 +167,6 @@ impl Extras {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
-
-impl ConfigError {
-    pub fn new(text: String) -> ConfigError {
-        ConfigError(text)
-    }
-}
 
 fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
@@ -287,7 +274,11 @@ impl Config {
         // does not need them, because it compares replicas continuously.
         flags.duration_ms("corrupt-check-time");
         flags.duration_ms_at_least("compact-hash-check-time", "1ns");
+
+        // These have no effect either, but a malformed value is an error, as in etcd.
         flags.duration_ms("grpc-keepalive-min-time");
+        flags.switch("socket-reuse-address");
+
         let validity = flags.raw_flags.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
         if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
@@ -353,7 +344,6 @@ impl Config {
                 Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
             },
             reuse_port: flags.switch("socket-reuse-port"),
-            reuse_address: flags.switch("socket-reuse-address"),
             grpc_gateway: flags.switch("enable-grpc-gateway"),
             console: flags.switch("enable-console"),
             cors: flags.list("cors"),
@@ -453,17 +443,6 @@ impl Config {
             state: self.cluster_state,
             uses_discovery: self.discovery.is_some(),
         }
-    }
-
-    /// Returns this member's entry in `--initial-cluster`.
-    pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
-        let cluster = self.cluster();
-        let own = cluster.own_entry().map_err(ConfigError)?;
-        Ok(self
-            .initial_cluster
-            .iter()
-            .find(|entry| *entry == own)
-            .expect("`cluster` was built from `initial_cluster`"))
     }
 
     /// Checks that the configuration allows a member without data to bootstrap a cluster.
@@ -687,6 +666,7 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
 pub(crate) mod tests {
     use super::flags;
     use super::*;
+    use quorate::startup::joined;
     use std::ffi::OsString;
 
     pub fn config(args: &[&str]) -> Result<Config, ConfigError> {
