@@ -352,7 +352,6 @@ const LOGS: &[Flag] = &[
     flag("log-outputs", "OUTPUTS", "default",
         "Log destinations, comma-separated: stderr, stdout, systemd/journal or file paths. The \
          value `default` means stderr"),
-    switch("disable-log-sampling", false, "Disable sampling of repeated log messages").ignored(),
     switch("enable-log-rotation", false,
         "Rotate the log file; --log-outputs must name exactly one file"),
     flag("log-rotation-config-json", "JSON",

@@ -631,7 +631,7 @@ mod tests {
         client-cert-file client-crl-file client-key-file cluster-active-size
         cluster-remove-delay cluster-sync-interval compact-hash-check-time
         compaction-batch-limit compaction-sleep-interval config config-file
-        corrupt-check-time cors data-dir disable-log-sampling discovery discovery-cacert
+        corrupt-check-time cors data-dir discovery discovery-cacert
         discovery-cert discovery-dial-timeout discovery-endpoints discovery-fallback
         discovery-insecure-skip-tls-verify discovery-insecure-transport
         discovery-keepalive-time discovery-keepalive-timeout discovery-key
