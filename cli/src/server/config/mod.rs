@@ -3,6 +3,7 @@
 
 pub(crate) mod auth_token;
 pub(crate) mod discovery;
+mod feature_gates;
 pub mod file;
 pub(crate) mod flag_reader;
 pub mod flag_table;
@@ -19,7 +20,7 @@ use crate::common::go_quote::escape_controls;
 use auth_token::TokenOptions;
 use discovery::Discovery;
 use flag_reader::{FlagReader, parse_url};
-use flags::{RawFlags, parse_bool};
+use flags::RawFlags;
 use quorate::api::monitoring::traces::TraceOptions;
 use quorate::api::routing::naming;
 use quorate::kv::compactor::Retention;
@@ -29,7 +30,7 @@ use quorate::startup::{ClusterOptions, InitialClusterState, InitialMember, Locat
 use quorate_engine::tls::TlsOptions;
 use quorate_engine::types::limits::{APPLY_THREADS_MAX, LEADER_PRIORITY_MAX};
 use quorate_engine::types::url::Url;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// etcd's maximum election timeout. With a longer timeout, a dead leader goes unnoticed for too
@@ -268,7 +269,7 @@ impl Config {
                  {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
             ));
         }
-        let gates = gates(flags);
+        let gates = feature_gates::enabled(flags);
         let on = |name: &str| gates.contains(name);
         // Validate the intervals of etcd's periodic corruption checks, but discard them. Quorate
         // does not need them, because it compares replicas continuously.
@@ -563,74 +564,6 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
             None
         }
     }
-}
-
-/// The feature gates of etcd 3.6 and 3.7, each with the etcd 3.5 flag that it replaced, if any.
-const GATES: [(&str, Option<&str>); 9] = [
-    ("CompactHashCheck", Some("experimental-compact-hash-check-enabled")),
-    ("FastLeaseKeepAlive", None),
-    ("InitialCorruptCheck", Some("experimental-initial-corrupt-check")),
-    ("LeaseCheckpoint", Some("experimental-enable-lease-checkpoint")),
-    ("LeaseCheckpointPersist", Some("experimental-enable-lease-checkpoint-persist")),
-    ("PriorityRequest", None),
-    ("SetMemberLocalAddr", None),
-    ("StopGRPCServiceOnDefrag", Some("experimental-stop-grpc-service-on-defrag")),
-    ("TxnModeWriteWithSharedBuffer", Some("experimental-txn-mode-write-with-shared-buffer")),
-];
-/// The feature gates that turn a feature of Quorate on or off. The other gates have no effect.
-const IMPLEMENTED_GATES: [&str; 2] = ["InitialCorruptCheck", "LeaseCheckpoint"];
-/// The feature gates whose features cannot be turned off in Quorate.
-const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"];
-
-/// Returns the feature gates that the flags enable.
-fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
-    let mut enabled = BTreeSet::new();
-    for (gate, switch) in GATES {
-        if switch
-            .is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
-        {
-            enabled.insert(gate);
-        }
-    }
-    let mut ignored = Vec::new();
-    for part in flags.list("feature-gates") {
-        let Some((name, Some(on))) =
-            part.split_once('=').map(|(name, on)| (name.trim(), parse_bool(on.trim())))
-        else {
-            flags.add_error(format!(
-                "--feature-gates: {part} is invalid: expected name=true or \
-                name=false"
-            ));
-            continue;
-        };
-        let all = name == "AllAlpha" || name == "AllBeta";
-        let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
-            if !all {
-                flags.add_error(format!("--feature-gates: unrecognized feature gate: {name}"));
-            } else if on {
-                ignored.push(part);
-            }
-            continue;
-        };
-        let is_always_on = ALWAYS_ON_GATES.contains(gate);
-        if is_always_on {
-            ignored.push(format!("{gate} (this feature is always on)"));
-        }
-        if !on {
-            enabled.remove(gate);
-            continue;
-        }
-        enabled.insert(gate);
-        if !is_always_on && !IMPLEMENTED_GATES.contains(gate) {
-            ignored.push(part);
-        }
-    }
-    if !ignored.is_empty() {
-        flags
-            .warnings
-            .push(format!("these feature gates have no effect in quorate: {}", ignored.join(", ")));
-    }
-    enabled
 }
 
 /// Parses `name=url,name=url`. A name that is repeated gets several URLs.
