@@ -8,6 +8,7 @@ use super::log_budget::LogBudgets;
 use super::log_queue::{Item, LogQueue};
 use super::log_rotation::{RotatingFile, Rotation, append_to};
 use crate::common::terminal::shortened;
+use chrono::{DateTime, SecondsFormat};
 use quorate_engine::runtime::shared::lock;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Debug, Write as _};
@@ -376,31 +377,8 @@ fn put_string(out: &mut String, text: &str) {
 
 /// Formats microseconds since the Unix epoch as an RFC 3339 time in UTC.
 fn timestamp(micros: u64) -> String {
-    let seconds = micros / 1_000_000;
-    let (year, month, day) = civil_date(seconds / 86_400);
-    let of_day = seconds % 86_400;
-    format!(
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:06}Z",
-        of_day / 3600,
-        of_day / 60 % 60,
-        of_day % 60,
-        micros % 1_000_000
-    )
-}
-
-/// Converts days since 1970-01-01 to year, month and day. The algorithm uses years that begin in
-/// March, so that the leap day comes last, and identical eras of 400 years (146,097 days).
-fn civil_date(days: u64) -> (u64, u64, u64) {
-    // There are 719,468 days between 0000-03-01 and 1970-01-01.
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let of_era = days % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let march_month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    let time = DateTime::from_timestamp_micros(micros as i64).unwrap_or_default();
+    time.to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
 #[cfg(test)]
@@ -481,19 +459,9 @@ mod tests {
     }
 
     #[test]
-    fn dates() {
-        let day = 86_400_000_000;
-        for (days, date) in [
-            (0, "1970-01-01"),
-            (59, "1970-03-01"),
-            (789, "1972-02-29"),
-            (11_016, "2000-02-29"),
-            (20_454, "2026-01-01"),
-            (47_540, "2100-02-28"),
-            (47_541, "2100-03-01"),
-        ] {
-            assert!(timestamp(days * day).starts_with(date), "{days}: {}", timestamp(days * day));
-        }
+    fn a_timestamp_always_has_six_decimals() {
+        assert_eq!(timestamp(0), "1970-01-01T00:00:00.000000Z");
+        assert_eq!(timestamp(951_782_400_500_000), "2000-02-29T00:00:00.500000Z");
     }
 
     #[test]
