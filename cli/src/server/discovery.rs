@@ -39,6 +39,7 @@ pub async fn discover_members<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a,
             Registry { connection, token, io }.join(config).await?
         }
     };
+
     for member in &found {
         tracing::info!(
             node = member.name,
@@ -57,6 +58,7 @@ async fn discover_by_dns(
     io: &Io,
 ) -> Result<Vec<InitialMember>, String> {
     let urls = records(resolver, "etcd-server", domain, service).await?;
+
     let mut names = Names::default();
     names.learn(urls.iter().chain(&config.advertise_peer_urls).collect(), io).await;
     let is_own = |url: &Url| {
@@ -72,6 +74,7 @@ async fn discover_by_dns(
             joined(&config.advertise_peer_urls)
         ));
     }
+
     // SRV records carry no member names, so the other members are named after their `host:port`.
     let name = |url: &Url| if is_own(url) { config.name.clone() } else { url.authority() };
     Ok(urls
@@ -91,27 +94,14 @@ struct Registry<'a> {
 impl Registry<'_> {
     async fn join(&self, config: &Config) -> Result<Vec<InitialMember>, String> {
         let prefix = format!("/_etcd/registry/{}", self.token);
-        let size_key = format!("{prefix}/_config/size");
-        let found = self.read(&size_key, "").await;
-        let size = found.first().ok_or_else(|| {
-            format!(
-                "discovery: size key not found: write the number of initial members to the key \
-                 {size_key} in the discovery service"
-            )
-        })?;
-        let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse().ok());
-        let size: usize = size.filter(|size| *size > 0).ok_or_else(|| {
-            format!(
-                "discovery: size key is bad: {size_key} must hold the number of initial members \
-                 (at least 1)"
-            )
-        })?;
+        let size = self.cluster_size(&prefix).await?;
 
         let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();
         let id = membership::member_id(&urls, self.token, None);
         let own_key = format!("{prefix}/members/{:x}", id.0);
         let own =
             urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
+
         let mut has_logged = false;
         loop {
             // '0' is the byte after '/', so this range covers all keys under `members/`.
@@ -119,7 +109,9 @@ impl Registry<'_> {
                 self.read(&format!("{prefix}/members/"), &format!("{prefix}/members0")).await;
             found.sort_by_key(|pair| pair.create_revision);
             found.truncate(size);
-            if !found.iter().any(|pair| pair.key == own_key.as_bytes()) {
+
+            let is_registered = found.iter().any(|pair| pair.key == own_key.as_bytes());
+            if !is_registered {
                 if found.len() == size {
                     return Err(format!(
                         "discovery: cluster is full: {size} other members have already registered \
@@ -129,13 +121,16 @@ impl Registry<'_> {
                 self.write(&own_key, &own).await;
                 continue;
             }
+
             if found.len() == size {
                 let texts = found.iter().map(|pair| String::from_utf8_lossy(&pair.value));
                 let all = texts.collect::<Vec<_>>().join(",");
                 return parse_cluster(&all)
                     .map_err(|error| format!("discovery: invalid peer URL: {error}"));
             }
-            if !std::mem::replace(&mut has_logged, true) {
+
+            if !has_logged {
+                has_logged = true;
                 tracing::info!(
                     size,
                     "found-peers" = found.len(),
@@ -146,8 +141,28 @@ impl Registry<'_> {
         }
     }
 
+    async fn cluster_size(&self, prefix: &str) -> Result<usize, String> {
+        let size_key = format!("{prefix}/_config/size");
+        let found = self.read(&size_key, "").await;
+        let size = found.first().ok_or_else(|| {
+            format!(
+                "discovery: size key not found: write the number of initial members to the key \
+                 {size_key} in the discovery service"
+            )
+        })?;
+
+        let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse().ok());
+        size.filter(|size| *size > 0).ok_or_else(|| {
+            format!(
+                "discovery: size key is bad: {size_key} must hold the number of initial members \
+                 (at least 1)"
+            )
+        })
+    }
+
     async fn read(&self, key: &str, range_end: &str) -> Vec<mvccpb::KeyValue> {
-        let (key, range_end) = (key.to_string().into(), range_end.to_string().into());
+        let key = key.to_string().into();
+        let range_end = range_end.to_string().into();
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
         match self.send(Request::RequestRange(range)).await {
             Some(Response::ResponseRange(response)) => response.kvs,
@@ -156,7 +171,8 @@ impl Registry<'_> {
     }
 
     async fn write(&self, key: &str, value: &str) {
-        let (key, value) = (key.to_string().into(), value.to_string().into());
+        let key = key.to_string().into();
+        let value = value.to_string().into();
         self.send(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })).await;
     }
 
@@ -165,6 +181,7 @@ impl Registry<'_> {
     async fn send(&self, request: Request) -> Option<Response> {
         let success = vec![pb::RequestOp { request: Some(request) }];
         let txn = pb::TxnRequest { success, ..Default::default() };
+
         let mut last_error = String::new();
         loop {
             for endpoint in &self.connection.endpoints {

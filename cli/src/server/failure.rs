@@ -66,6 +66,7 @@ impl From<StartError> for Stopped {
             | BootError::GroupMissing { .. } => Files::Incomplete,
             _ => Files::Needed,
         };
+
         let files = match &error {
             StartError::Refused(refusal) => match refusal.kind {
                 RefusalKind::Damaged => Files::Unusable,
@@ -77,6 +78,7 @@ impl From<StartError> for Stopped {
             StartError::Mismatch { error, .. } => of_boot(error),
             _ => Files::Needed,
         };
+
         let is_final = matches!(error, StartError::AlreadyBootstrapped(_));
         Stopped { failure: Failure { text: error.to_string(), is_final }, files }
     }
@@ -90,6 +92,7 @@ impl Stopped {
         if config.fallback_data_dir.is_some() {
             return false;
         }
+
         let is_lost = match self.files {
             Files::Needed => false,
             Files::Incomplete => {
@@ -98,6 +101,7 @@ impl Stopped {
             }
             Files::Unusable => true,
         };
+
         // `--force-new-cluster` says that the other members are gone.
         is_lost
             && !config.force_new_cluster
@@ -112,8 +116,11 @@ fn holds_a_second_cluster(data_dir: &Path, disk: &dyn Disk) -> bool {
     if matches!(disk.exists(data_dir), Ok(false)) {
         return false;
     }
+
     let probation = boot::side_file::read(disk, &data_dir.join(boot::probation::FILE));
+    // A directory that cannot be read may hold anything.
     let (Ok(probation), Ok(names)) = (probation, disk.list(data_dir)) else { return true };
+
     let may_exist = |file| !matches!(disk.exists(&data_dir.join(file)), Ok(false));
     probation.iter().chain(&names).any(|text| text.contains("superseded"))
         || ["member/outdated", "member/diverged"].into_iter().any(may_exist)
@@ -123,6 +130,7 @@ async fn others_have_the_data(config: &Config, io: &Io) -> bool {
     let configured = config.initial_cluster.iter().filter(|member| member.name != config.name);
     let mut addrs: Vec<String> =
         configured.flat_map(|member| &member.peer_urls).map(Url::address).collect();
+
     match stored_cluster(config, &io.disk) {
         Ok(Some((own, root))) => {
             let peers = root.members.values().filter(|member| member.id != own.1);
@@ -148,6 +156,7 @@ fn stored_cluster(
     if !disk.exists(&path)? {
         return Ok(None);
     }
+
     let store = Store::open_or_older(disk.clone(), &path, StoreOptions::default(), OpenMode::Read)?;
     let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
     Ok(Some(((store.identity().cluster, store.identity().node), root)))

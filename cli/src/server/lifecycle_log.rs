@@ -21,6 +21,7 @@ pub fn starting(config: &Config, apply_threads: usize, initialized: bool) {
         InitialClusterState::New => "new",
         InitialClusterState::Existing => "existing",
     };
+
     tracing::info!(
         "quorate-version" = QUORATE_VERSION,
         "etcd-version" = ETCD_VERSION,
@@ -67,7 +68,8 @@ pub fn must_be_replaced(cause: &str) {
 
 /// Logs the final message. `cause` is the error, or `None` after a graceful shutdown.
 pub fn closed(config: &Config, cause: Option<&str>) {
-    let (name, dir) = (&config.name, config.data_dir.display());
+    let name = &config.name;
+    let dir = config.data_dir.display();
     match cause {
         None => tracing::info!(name, "data-dir" = %dir, "closed etcd server"),
         Some(cause) => tracing::error!(name, "data-dir" = %dir, cause, "closed etcd server"),

@@ -28,24 +28,24 @@ impl Listeners {
     pub fn open(config: &Config) -> Result<Listeners, String> {
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
+
         // Warn about plaintext URLs if TLS is configured. Skip the metrics URLs, where plaintext is
         // normal because they serve only health probes and scrapers.
         warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
         let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
         warn_if_plaintext(&config.client_tls, of_keyspaces);
         warn_if_plaintext(&config.peer_tls, config.listen_peer_urls.iter());
-        let options = ServerOptions {
-            secure: urls
-                .iter()
-                .any(|url| url.scheme().is_secure())
-                .then(|| tls_config(config, &config.client_tls, Port::Clients, &urls))
-                .transpose()?,
-            ..super::server_options(config)
+
+        let secure = if urls.iter().any(|url| url.scheme().is_secure()) {
+            Some(tls_config(config, &config.client_tls, Port::Clients, &urls)?)
+        } else {
+            None
         };
+        let options = ServerOptions { secure, ..super::server_options(config) };
         let open = server::open(&clients, &options).map_err(|error| {
             format!(
                 "{error}; change --listen-client-urls, or stop the process that uses the \
-                     address"
+                 address"
             )
         })?;
 
@@ -78,35 +78,37 @@ fn peer_tls_loader(config: Config) -> impl Fn() -> Result<Arc<TlsContext>, Strin
 fn peer_net(config: &Config, http: net::HttpSender) -> Result<PeerNet, String> {
     let known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
     let needs_tls = known.chain(&config.listen_peer_urls).any(|url| url.scheme().is_secure());
+
     let load = peer_tls_loader(config.clone());
-    Ok(match needs_tls {
-        true => PeerNet::new(Some(load()?), Some(http)),
-        // A peer can move to a TLS URL at any time, whatever this member's flags say.
-        false => PeerNet::with_tls_on_demand(load, Some(http)),
-    })
+    if needs_tls {
+        return Ok(PeerNet::new(Some(load()?), Some(http)));
+    }
+
+    // A peer can move to a TLS URL at any time, whatever this member's flags say.
+    Ok(PeerNet::with_tls_on_demand(load, Some(http)))
 }
 
 fn endpoints(config: &Config) -> Vec<Endpoint> {
     // If HTTP has its own URLs, the client URLs serve only gRPC.
-    let main = match config.listen_client_http_urls.is_empty() {
-        true => Serves::Everything,
-        false => Serves::Grpc,
-    };
-    [
+    let has_http_urls = !config.listen_client_http_urls.is_empty();
+    let main = if has_http_urls { Serves::Grpc } else { Serves::Everything };
+
+    let mut endpoints = Vec::new();
+    for (urls, serves) in [
         (&config.listen_client_urls, main),
         (&config.listen_client_http_urls, Serves::Http),
         (&config.listen_metrics_urls, Serves::Status),
-    ]
-    .into_iter()
-    .flat_map(|(urls, serves)| {
-        urls.iter().map(move |url| Endpoint { url: url.clone(), serves, keyspace: None })
-    })
-    .chain(config.listen_keyspace_urls.iter().map(|(name, url)| Endpoint {
-        url: url.clone(),
-        serves: Serves::Everything,
-        keyspace: Some(name.clone()),
-    }))
-    .collect()
+    ] {
+        for url in urls {
+            endpoints.push(Endpoint { url: url.clone(), serves, keyspace: None });
+        }
+    }
+
+    for (name, url) in &config.listen_keyspace_urls {
+        let keyspace = Some(name.clone());
+        endpoints.push(Endpoint { url: url.clone(), serves: Serves::Everything, keyspace });
+    }
+    endpoints
 }
 
 fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
@@ -129,9 +131,11 @@ fn tls_config(
 ) -> Result<Arc<TlsContext>, String> {
     let prefix = if port == Port::Peers { "peer-" } else { "" };
     let folder = if port == Port::Peers { "peer" } else { "client" };
+
     let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
     let hosts: Vec<String> = named.map(|url| without_zone(url.host()).to_string()).collect();
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
+
     let side = TlsContext::open_with_reverse_dns(&options, port, Some(super::reverse_dns::names))
         .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
     if options.client_cert_auth && options.trusted_ca_file.is_none() {

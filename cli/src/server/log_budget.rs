@@ -32,8 +32,10 @@ impl LogBudgets {
 impl Budget {
     /// Returns `None` if a line must be left out, and otherwise how many were since the last one.
     pub fn admit(&mut self, now_micros: u64) -> Option<u64> {
-        let passed = now_micros.saturating_sub(std::mem::replace(&mut self.at_micros, now_micros));
+        let passed = now_micros.saturating_sub(self.at_micros);
+        self.at_micros = now_micros;
         self.debt_micros = self.debt_micros.saturating_sub(passed);
+
         if self.debt_micros > BURST_BYTES * MICROS_PER_BYTE {
             self.left_out += 1;
             return None;

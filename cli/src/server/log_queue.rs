@@ -52,6 +52,7 @@ impl LogQueue {
 
     pub fn push(&self, level: Level, line: &[u8]) {
         let mut state = self.lock();
+
         // Errors have extra space, because the last one says why the member stopped.
         let bytes_max = if level == Level::ERROR { 2 * QUEUE_BYTES_MAX } else { QUEUE_BYTES_MAX };
         if state.bytes < bytes_max {
@@ -62,6 +63,8 @@ impl LogQueue {
         } else {
             state.items.push_back(Item::Dropped(1));
         }
+
+        // Wait only for an output that was idle, so that a blocked one delays a single line.
         let was_busy = std::mem::replace(&mut state.is_busy, true);
         drop(state);
         if !was_busy {
@@ -84,6 +87,7 @@ impl LogQueue {
                 }
                 return item;
             }
+
             state.is_busy = false;
             self.emptied.notify_all();
             state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);

@@ -42,6 +42,7 @@ impl Rotation {
             serde_json::from_str(text).map_err(|error| invalid(error.to_string()))?;
         let settings =
             value.as_object().ok_or_else(|| invalid("expected a JSON object".to_string()))?;
+
         let mut rotation =
             Rotation { file_bytes_max: 100 * MB, files_max: 0, days_max: 0, compress: false };
         let mut ignored = Vec::new();
@@ -49,6 +50,7 @@ impl Rotation {
             // A negative limit means no limit, like 0.
             let number = value.as_u64().or(value.as_i64().map(|_| 0));
             let number = || number.ok_or_else(|| invalid(format!("{key} must be a number")));
+
             // Go matches JSON keys case-insensitively.
             match key.to_lowercase().as_str() {
                 "maxsize" if number()? > 0 => {
@@ -93,6 +95,7 @@ impl RotatingFile {
         if full && self.bytes > 0 {
             self.rotate(SystemTime::now())?;
         }
+
         self.bytes += line.len() as u64;
         self.file.write_all(line)
     }
@@ -103,6 +106,7 @@ impl RotatingFile {
         let when = DateTime::<Utc>::from(now).format("%Y-%m-%dT%H-%M-%S%.3f");
         let rotated = self.path.with_file_name(format!("{before}{when}{after}"));
         std::fs::rename(&self.path, &rotated)?;
+
         if self.rotation.compress {
             // Compress in the background, so that logging does not block. On failure the file stays
             // uncompressed.
@@ -111,6 +115,7 @@ impl RotatingFile {
                 tracing::error!(task = "log-gzip", %error, "failed to start a thread");
             }
         }
+
         self.file = append_to(&self.path)?;
         self.bytes = 0;
         self.remove_old(now, &before, &after)
@@ -129,6 +134,7 @@ impl RotatingFile {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
+
         // Group the rotated files by name: one that is being compressed exists as both `X.log` and
         // `X.log.gz`.
         let mut backups: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
@@ -137,10 +143,11 @@ impl RotatingFile {
             let plain = name.strip_suffix(GZIP_EXTENSION).and_then(|name| name.strip_suffix('.'));
             let plain = plain.unwrap_or(&name);
             let time = plain.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
-            if time.is_some_and(|time| time.len() == 23 && time.starts_with(char::is_numeric)) {
+            if time.is_some_and(is_timestamp) {
                 backups.entry(plain.to_string()).or_default().push(folder.join(&name));
             }
         }
+
         let age = Duration::from_secs(self.rotation.days_max.saturating_mul(86_400));
         // The names contain the timestamp, so this visits the backups from newest to oldest.
         for (newer, paths) in backups.values().rev().enumerate() {
@@ -161,6 +168,11 @@ impl RotatingFile {
         }
         Ok(())
     }
+}
+
+/// Returns whether `text` looks like the time in the name of a rotated file.
+fn is_timestamp(text: &str) -> bool {
+    text.len() == "2026-01-02T03-04-05.678".len() && text.starts_with(char::is_numeric)
 }
 
 /// Extension of compressed log files.

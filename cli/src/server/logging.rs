@@ -80,15 +80,20 @@ pub fn install(options: &LogOptions) -> Result<(), String> {
     if QUEUES.get().is_some() {
         return Ok(());
     }
+
     let stderr = start_writer(Sink::Stderr, options.format, None)?;
     let mut queues = Vec::new();
     for output in options.outputs.iter().filter(|output| **output != Output::Stderr) {
         let sink = Sink::open(output, options.rotation)?;
         queues.push(start_writer(sink, options.format, Some(stderr.clone()))?);
     }
+
+    // Standard error always has a queue, for `write_error` and as the fallback. It is the last, so
+    // that events skip it unless `--log-outputs` names it.
     let selected = queues.len() + usize::from(options.outputs.contains(&Output::Stderr));
     queues.push(stderr);
     let queues = QUEUES.get_or_init(|| queues);
+
     let layer = Lines {
         level: options.level,
         format: options.format,
@@ -116,16 +121,18 @@ fn start_writer(
                     message: "dropped log lines because the log output was blocked".into(),
                     rest: format!(",\"left-out\":{count}"),
                 };
-                (
-                    Level::WARN,
-                    fields.line(format, "warn", wall_micros(), (file!(), line!())).into_bytes(),
-                )
+                let line = fields.line(format, "warn", wall_micros(), (file!(), line!()));
+                (Level::WARN, line.into_bytes())
             }
         };
-        if let (Err(_), Some(fallback)) = (sink.write(level, &line), &fallback) {
+
+        if sink.write(level, &line).is_err()
+            && let Some(fallback) = &fallback
+        {
             fallback.push(level, &line);
         }
     };
+
     LogQueue::start(write).map_err(|error| format!("cannot set up the log: {error}"))
 }
 
@@ -155,7 +162,8 @@ pub fn write_error(text: &str) {
 /// broken member from exiting.
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let (thread, trace) = (std::thread::current(), Backtrace::capture());
+        let thread = std::thread::current();
+        let trace = Backtrace::capture();
         let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
         if trace.status() == BacktraceStatus::Captured {
             text += &trace.to_string();
@@ -238,6 +246,7 @@ fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
         Level::INFO => 6,
         Level::DEBUG | Level::TRACE => 7,
     };
+
     let mut entry =
         format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=quorate\nMESSAGE=").into_bytes();
     entry.extend_from_slice(line);
@@ -265,11 +274,14 @@ where
     /// trigger those libraries' warnings at will, and the warnings do not help an operator.
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let is_ours = metadata.target().starts_with("quorate") || self.level >= LevelFilter::DEBUG;
-        *metadata.level() <= if is_ours { self.level } else { LevelFilter::ERROR }
+        let level = if is_ours { self.level } else { LevelFilter::ERROR };
+        *metadata.level() <= level
     }
+
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(self.level)
     }
+
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         let level = match *metadata.level() {
@@ -279,15 +291,19 @@ where
             Level::INFO => "info",
             Level::DEBUG | Level::TRACE => "debug",
         };
+
         let caller = (metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
         let now = (self.wall)();
         let Some(left_out) = lock(&self.budgets).of(caller).admit(now) else { return };
+
         let mut fields = Fields::default();
         event.record(&mut fields);
         if left_out > 0 {
             fields.rest += &format!(",\"sampled-out\":{left_out}");
         }
+
         let line = fields.line(self.format, level, now, caller);
+        // At the level `debug`, no budget is spent, so no line is left out.
         if self.level < LevelFilter::DEBUG {
             lock(&self.budgets).of(caller).spend(line.len());
         }
@@ -308,6 +324,7 @@ impl Fields {
         // directory.
         let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
         let time = timestamp(micros);
+
         match format {
             Format::Json => {
                 let mut line = format!(
@@ -324,11 +341,13 @@ impl Fields {
             }
         }
     }
+
     fn name(&mut self, field: &Field) {
         self.rest.push(',');
         put_string(&mut self.rest, field.name());
         self.rest.push(':');
     }
+
     fn plain(&mut self, field: &Field, value: impl std::fmt::Display) {
         self.name(field);
         write!(self.rest, "{value}").expect("writing to a String cannot fail");

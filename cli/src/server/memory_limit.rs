@@ -65,6 +65,12 @@ impl Memory {
     }
 }
 
+/// Returns the number of cores that this process uses, under the limit that it started with.
+pub fn usable_cores() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    Memory::of_this_process().usable_cores(cores)
+}
+
 /// Resizes the member's cache and buffers whenever the limit changes. Never returns. A `cache_bytes`
 /// other than the default is the operator's choice, and stays.
 pub async fn follow(
@@ -78,14 +84,17 @@ pub async fn follow(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let memory = Memory::current();
-        if std::mem::replace(&mut applied, memory) == memory {
+        if memory == applied {
             continue;
         }
+        applied = memory;
+
         let cache_bytes = if has_default_cache { memory.cache_bytes() } else { cache_bytes };
         node.resize_cache(cache_bytes);
         node.resize_buffers(memory.waiting_write_bytes(request_bytes_max), memory.watch_bytes());
         let buffer_bytes = memory.client_buffer_bytes(shards.len());
         shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
+
         tracing::info!(
             "cgroup-memory-limit" = memory.limit_bytes.unwrap_or(0),
             "cache-bytes" = cache_bytes,
@@ -113,6 +122,7 @@ fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
             }
             _ => continue,
         };
+
         for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
             for file in files {
                 let text =
@@ -121,6 +131,7 @@ fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
             }
         }
     }
+
     // Drop the values that mean "no limit". cgroup v1 uses a number near 2^63 for that. cgroup v2
     // uses `max`, which has already failed to parse.
     limits.into_iter().filter(|limit| *limit < 1 << 62).min()?.try_into().ok()

@@ -49,6 +49,7 @@ use quorate_storage::btree::StoreOptions;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind};
 
 /// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
@@ -60,11 +61,13 @@ const LEASE_CHECKPOINT_MS: u64 = 300_000;
 pub fn serve(config: &Config) -> Result<(), Failure> {
     let mut restart = None;
     let mut outcome = serve_once(config, &mut restart);
+
     // A member that has stopped a second cluster joins the first one if it has already been replaced.
     // Otherwise this start is refused, with the remedy.
     if restart.is_some() {
         outcome = serve_once(config, &mut restart);
     }
+
     lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
     logging::flush();
     outcome
@@ -84,8 +87,8 @@ fn serve_once(config: &Config, restart: &mut Restart) -> Result<(), Failure> {
         .on_thread_park(quorate_engine::io::memory::release_freed)
         .build()
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let cores = Memory::of_this_process().usable_cores(cores);
+
+    let cores = memory_limit::usable_cores();
     let threads = Threads { apply: config.apply_threads };
     let mut io = tokio_backend::io_on_cores(runtime.handle().clone(), threads, cores);
     if config.unsafe_no_fsync {
@@ -93,19 +96,10 @@ fn serve_once(config: &Config, restart: &mut Restart) -> Result<(), Failure> {
         io.disk = Arc::new(UnsyncedDisk);
     }
     if config.memory_lock {
-        use rustix::mm::{MlockAllFlags, mlockall};
-        // With `MCL_ONFAULT`, a page is locked in RAM only when it is first used. Without that
-        // flag, all of the address space that the allocator reserves would become resident.
-        mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
-            |error| {
-                format!(
-                    "--memory-mlock: cannot lock memory: {error}; raise the locked-memory limit \
-                     (ulimit -l)"
-                )
-            },
-        )?;
+        lock_memory()?;
     }
-    let (mut outcome, mut io) = (Ok(()), io);
+
+    let mut outcome = Ok(());
     let serve = async {
         outcome = run(config, &mut io, restart).await;
         if let Err(stopped) = &outcome
@@ -115,24 +109,42 @@ fn serve_once(config: &Config, restart: &mut Restart) -> Result<(), Failure> {
         }
     };
     tokio_backend::block_on(&runtime, std::pin::pin!(serve));
+
     // Dropping the runtime would wait for DNS lookups, which can take a minute.
     runtime.shutdown_background();
     outcome.map_err(|stopped| stopped.failure)
 }
 
+fn lock_memory() -> Result<(), String> {
+    use rustix::mm::{MlockAllFlags, mlockall};
+
+    // With `MCL_ONFAULT`, a page is locked in RAM only when it is first used. Without that flag, all
+    // of the address space that the allocator reserves would become resident.
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    mlockall(flags).map_err(|error| {
+        format!(
+            "--memory-mlock: cannot lock memory: {error}; raise the locked-memory limit (ulimit -l)"
+        )
+    })
+}
+
 async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), Stopped> {
     crate::signals::ignore_unused().map_err(|error| format!("cannot ignore a signal: {error}"))?;
+
     // Inspect the data directory first, because opening the listeners may write self-signed
     // certificates into it.
     let plan = startup::plan(&io.disk, &config.location());
     let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
+
     let store = config.data_dir.join("member/snap/db");
     let threads = io.tasks.threads().on(io.tasks.cores());
     lifecycle_log::starting(config, threads.apply, io.disk.exists(&store).unwrap_or(false));
+
     // `Stopped::is_fatal` needs the peers' TLS settings even if the files are refused.
     io.net = Arc::new(listeners::peer_dialer(config));
     let Plan { action, .. } = plan?;
+
     descriptors::raise_limit();
     let listeners = Listeners::open(config)?;
     io.net = Arc::new(listeners.peers);
@@ -143,16 +155,19 @@ async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), 
         Action::Bootstrap => discovery::discover_members(config, io).await?,
         _ => Cow::Borrowed(config),
     };
+
     let is_takeover = matches!(action, Action::TakeOver | Action::ResumeTakeover);
     let progress = is_takeover.then(|| Progress::of_reading("taking over", &store, 1));
     let started = startup::start(io, startup_options(config)).await;
     drop(progress);
     let running = started?;
+
     // Install the signal handlers only after startup, so that a signal during startup simply kills
     // the process.
     let stop = restart.take().map_or_else(stop_signal, Ok)?;
     let next_stop = stop_signal()?;
-    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+
     let process = OsProcess { config, ports: Some(listeners.clients) };
     let ended = serving::serve_and_close(config, options, &running, io, process, stop).await?;
     if probation::is_superseded(&*io.disk, &config.data_dir)
@@ -160,12 +175,19 @@ async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), 
     {
         *restart = Some(next_stop);
     }
+
+    outcome_of(ended, &mut terminate, io).await
+}
+
+/// Decides whether the member's end is a failure, and words it for the operator.
+async fn outcome_of(ended: ExitReason, terminate: &mut Signal, io: &Io) -> Result<(), Stopped> {
     // An older copy may have acknowledged writes of its own before it was detected.
     let files = match ended {
         ExitReason::IncarnationRefused => Files::Unusable,
         _ => Files::Needed,
     };
     let is_final = !ended.is_missing_task();
+
     let text = match ended {
         ExitReason::Asked => return Ok(()),
         ExitReason::Removed => {
@@ -215,8 +237,8 @@ async fn run(config: &Config, io: &mut Io, restart: &mut Restart) -> Result<(), 
 /// Returns a future that completes on the first SIGTERM or SIGINT after this call, even if the
 /// signal arrives before the future is polled.
 fn stop_signal() -> Result<BoxFuture<()>, String> {
-    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
-    let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(Box::pin(async move {
         biased_select! {
             _ = terminate.recv() => tracing::info!(signal = "terminated", "received signal; shutting down"),
@@ -225,7 +247,7 @@ fn stop_signal() -> Result<BoxFuture<()>, String> {
     }))
 }
 
-fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
+fn signal(kind: SignalKind) -> Result<Signal, String> {
     crate::signals::signal(kind)
         .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
@@ -286,6 +308,7 @@ pub fn startup_options(config: &Config) -> Options {
     core.tick_ms = config.heartbeat_ms;
     core.election_ticks =
         u32::try_from(config.election_ms / config.heartbeat_ms.max(1)).unwrap_or(u32::MAX);
+
     core.trim = TrimPolicy {
         keep_entries: config.catchup_entries.min(config.snapshot_count),
         keep_bytes: limits::TRIM_KEEP_BYTES,
@@ -302,13 +325,15 @@ pub fn startup_options(config: &Config) -> Options {
     core.learners_max = config.learners_max;
     core.strict_reconfig = config.strict_reconfig;
     core.quota_bytes = config.quota_bytes.unwrap_or(0);
+
     let mut boot = BootConfig::new(&config.data_dir, core, Bootstrap::Never);
     boot.extension.watch_bytes_max = memory.watch_bytes();
     boot.extension.auto_compaction = config.auto_compaction;
     boot.extension.lease_checkpoint_ms = config.lease_checkpoints.then_some(LEASE_CHECKPOINT_MS);
     boot.wal_dir = config.wal_dir.clone();
     boot.store = StoreOptions { cache_bytes: config.cache_bytes };
-    boot.checkpoint.buffer_bytes = quorate::kv::types::limits::buffer_bytes(config.cache_bytes);
+    boot.checkpoint.buffer_bytes = limits::buffer_bytes(config.cache_bytes);
+
     Options {
         cluster: config.cluster(),
         boot,

@@ -23,8 +23,10 @@ async fn lookup(address: IpAddr) -> Option<Vec<String>> {
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().ok()?));
     let servers = config.name_servers().to_vec();
     let pool = NameServerPool::from_config(servers, context, TokioRuntimeProvider::default());
+
     let query = Query::query(address.into(), RecordType::PTR);
     let response = pool.lookup(query, DnsRequestOptions::default()).first_answer().await.ok()?;
+
     let names = response.answers.iter().filter_map(|record| match &record.data {
         RData::PTR(name) => Some(name.0.to_ascii()),
         _ => None,

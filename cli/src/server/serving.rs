@@ -15,6 +15,7 @@ use quorate::member::{NodeHandle, Running, start};
 use quorate::migration::Dialer;
 use quorate_engine::io::{Io, TaskKind, biased_select};
 use quorate_engine::runtime::shared::ExitReason;
+use quorate_engine::types::limits::request_timeout_ms;
 use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +94,7 @@ async fn serve_clients(
             checked = check_for_corruption(config, handle, io) => checked?,
         }
     }
+
     if let Some(dialer) = process.source_dialer() {
         quorate::migration::start(handle, dialer);
     }
@@ -101,6 +103,7 @@ async fn serve_clients(
     if config.metrics_extensive {
         shards.iter().for_each(|shard| shard.time());
     }
+
     let has_keyspace_ports = !config.listen_keyspace_urls.is_empty();
     let naming = Arc::new(Naming::new(config.keyspace_domain.clone(), has_keyspace_ports));
     let mut server = {
@@ -184,12 +187,14 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
     if threshold_bytes == 0 {
         return;
     }
+
     let now = handle.status();
     let free_bytes = now.db_bytes.saturating_sub(now.db_bytes_in_use);
     if free_bytes < threshold_bytes {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
+
     // Ignore the result: the defragmentation logs its own success or failure. It ends without an
     // outcome only if the member is stopping.
     let _ = handle.defragment().await;
@@ -201,16 +206,15 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
 async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
     let id = node.member_id();
     tracing::info!("local-member-id" = %id, "starting initial corruption check");
-    let election = Duration::from_millis(config.election_ms);
+
     let clock = &io.clock;
-    let deadline = clock.now()
-        + Duration::from_millis(quorate_engine::types::limits::request_timeout_ms(
-            config.election_ms,
-        ));
+    let election = Duration::from_millis(config.election_ms);
+    let deadline = clock.now() + Duration::from_millis(request_timeout_ms(config.election_ms));
     while !is_ready(node) && clock.now() < deadline {
         clock.sleep_until(clock.now() + READY_POLL_INTERVAL).await;
     }
     clock.sleep_until(clock.now() + election).await;
+
     let view = node.view();
     let alarms = view.alarms(Some(AlarmKind::Corrupt));
     if alarms.iter().any(|(member, _)| *member == id) {
@@ -220,6 +224,7 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
             id.0
         ));
     }
+
     tracing::info!("local-member-id" = %id, "initial corruption checking passed; no corruption");
     Ok(())
 }
@@ -227,10 +232,9 @@ async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Re
 /// Returns whether the member is ready to serve clients. As in etcd, it must know a leader and have
 /// registered itself in the cluster's member list. In addition, its replica must have caught up.
 fn is_ready(handle: &NodeHandle) -> bool {
-    handle.has_leader()
-        && handle.is_current()
-        && handle
-            .members()
-            .iter()
-            .any(|member| member.id == handle.member_id() && member.incarnation.is_some())
+    let is_registered = || {
+        let members = handle.members();
+        members.iter().any(|member| member.id == handle.member_id() && member.incarnation.is_some())
+    };
+    handle.has_leader() && handle.is_current() && is_registered()
 }

@@ -49,10 +49,10 @@ fn pem(access: &Access, name: &Path) -> Result<Vec<u8>, String> {
 
 /// Refuses a Unix socket, which is not the same source on every member.
 fn check_endpoint(endpoint: &str) -> Result<(), String> {
-    match endpoint.starts_with("unix:") || endpoint.starts_with("unixs:") {
-        true => Err("a source must be reached over TCP".to_string()),
-        false => Ok(()),
+    if endpoint.starts_with("unix:") || endpoint.starts_with("unixs:") {
+        return Err("a source must be reached over TCP".to_string());
     }
+    Ok(())
 }
 
 impl Dialer for SourceDialer {

@@ -28,10 +28,14 @@ pub fn stopping() {
 /// keeps iterating and its WAL's disk responds. Never returns.
 pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+
     let mut last_iterations = None;
     loop {
         let now = handle.core_iterations();
-        if last_iterations.replace(now) != Some(now) && !handle.is_wal_stalled() {
+        let has_iterated = last_iterations != Some(now);
+        last_iterations = Some(now);
+
+        if has_iterated && !handle.is_wal_stalled() {
             notify_or_warn(NotifyState::Watchdog);
         }
         io.clock.sleep_until(io.clock.now() + limit / CHECKS_PER_WATCHDOG_PERIOD).await;
@@ -53,6 +57,7 @@ fn notify(state: NotifyState<'_>) -> std::io::Result<()> {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(&path)?,
     };
+
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(!matches!(state, NotifyState::Ready))?;
     socket.send_to_addr(format!("{state}\n").as_bytes(), &address).map(drop)

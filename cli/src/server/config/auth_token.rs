@@ -29,6 +29,7 @@ impl TokenOptions {
     pub fn parse(text: &str) -> Result<TokenOptions, ConfigError> {
         let invalid = |why: String| ConfigError(format!("--auth-token={text}: {why}"));
         let (kind, rest) = text.split_once(',').unwrap_or((text, ""));
+
         let mut given = BTreeMap::new();
         for option in rest.split(',').filter(|option| !option.is_empty()) {
             let Some((key, value)) = option.split_once('=') else {
@@ -38,6 +39,7 @@ impl TokenOptions {
                 return Err(invalid(format!("{key} is given twice")));
             }
         }
+
         match kind {
             "simple" => Ok(TokenOptions::Simple),
             "" => Ok(TokenOptions::Disabled),
@@ -46,13 +48,16 @@ impl TokenOptions {
                     |key| given.remove(key).filter(|it| !it.is_empty()).map(str::to_owned);
                 let method =
                     take("sign-method").ok_or_else(|| invalid("sign-method is missing".into()))?;
-                let (private, public) = (take("priv-key"), take("pub-key"));
+                let private = take("priv-key");
+                let public = take("pub-key");
+
                 let ttl_ms = match take("ttl") {
                     None => TTL_MS_DEFAULT,
                     Some(ttl) => millis(&ttl).filter(|ms| *ms > 0).ok_or_else(|| {
                         invalid(format!("ttl={ttl} is not a positive duration such as 10m or 90s"))
                     })?,
                 };
+
                 let unknown = given.into_keys().map(str::to_owned).collect();
                 Ok(TokenOptions::Jwt { method, private, public, ttl_ms, unknown })
             }
@@ -72,13 +77,16 @@ impl TokenOptions {
                 (method, private, public, ttl_ms)
             }
         };
+
         let read = |path: &Option<String>| {
             let read = |path: &String| {
                 std::fs::read(path).map_err(|error| format!("--auth-token: {path}: {error}"))
             };
             path.as_ref().map(read).transpose()
         };
-        let (private, public) = (read(private)?, read(public)?);
+        let private = read(private)?;
+        let public = read(public)?;
+
         let jwt = Jwt::new(method, private.as_deref(), public.as_deref(), *ttl_ms);
         jwt.map(|jwt| TokenKind::Signed(Box::new(jwt)))
             .map_err(|error| format!("--auth-token: {error}"))

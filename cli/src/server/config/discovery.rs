@@ -20,6 +20,7 @@ impl Discovery {
         let service = flags.text("discovery-srv-name");
         let endpoints = flags.list("discovery-endpoints");
         let token = flags.text("discovery-token");
+
         let is_listed = !flags.text("initial-cluster").is_empty();
         let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
         if ways.iter().filter(|way| **way).count() > 1 {
@@ -31,11 +32,15 @@ impl Discovery {
         if token.is_empty() != endpoints.is_empty() {
             flags.add_error("both --discovery-token and --discovery-endpoints must be set");
         }
-        let (cert_file, key_file) = (flags.path("discovery-cert"), flags.path("discovery-key"));
+
+        let cert_file = flags.path("discovery-cert");
+        let key_file = flags.path("discovery-key");
         if cert_file.is_some() != key_file.is_some() {
             flags.add_error("--discovery-cert and --discovery-key must both be given");
         }
-        let (mut user, password) = (flags.text("discovery-user"), flags.text("discovery-password"));
+
+        let mut user = flags.text("discovery-user");
+        let password = flags.text("discovery-password");
         if !password.is_empty() {
             user = format!("{user}:{password}");
         }
@@ -45,24 +50,25 @@ impl Discovery {
         let dial_timeout = Duration::from_millis(flags.duration_ms("discovery-dial-timeout"));
         let dial_timeout = dial_timeout.max(command_timeout);
 
-        match (domain.is_empty(), endpoints.is_empty()) {
-            (true, true) => None,
-            (false, _) => Some(Discovery::Dns { domain, service }),
-            (true, false) => {
-                let connection = Connection {
-                    endpoints,
-                    command_timeout,
-                    dial_timeout,
-                    // Each request has a timeout, which an unanswered ping would cut short.
-                    keepalive_time: Duration::ZERO,
-                    cacert: flags.path("discovery-cacert"),
-                    cert_file,
-                    key_file,
-                    user: Some(user).filter(|user| !user.is_empty()).map(Secret),
-                    ..Connection::default()
-                };
-                Some(Discovery::Registry { connection: Box::new(connection), token })
-            }
+        if !domain.is_empty() {
+            return Some(Discovery::Dns { domain, service });
         }
+        if endpoints.is_empty() {
+            return None;
+        }
+
+        let connection = Connection {
+            endpoints,
+            command_timeout,
+            dial_timeout,
+            // Each request has a timeout, which an unanswered ping would cut short.
+            keepalive_time: Duration::ZERO,
+            cacert: flags.path("discovery-cacert"),
+            cert_file,
+            key_file,
+            user: if user.is_empty() { None } else { Some(Secret(user)) },
+            ..Connection::default()
+        };
+        Some(Discovery::Registry { connection: Box::new(connection), token })
     }
 }

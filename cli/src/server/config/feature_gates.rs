@@ -25,49 +25,57 @@ const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"
 pub fn enabled(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
     let mut enabled = BTreeSet::new();
     for (gate, switch) in GATES {
-        if switch
-            .is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
+        if let Some(switch) = switch
+            && flags.raw_flags.given(switch).is_some()
+            && flags.switch(switch)
         {
             enabled.insert(gate);
         }
     }
+
+    // `--feature-gates` is read second, so that it overrides the older flags.
     let mut ignored = Vec::new();
     for part in flags.list("feature-gates") {
-        let Some((name, Some(on))) =
-            part.split_once('=').map(|(name, on)| (name.trim(), parse_bool(on.trim())))
-        else {
+        let Some((name, is_on)) = parse_setting(&part) else {
             flags.add_error(format!(
-                "--feature-gates: {part} is invalid: expected name=true or \
-                name=false"
+                "--feature-gates: {part} is invalid: expected name=true or name=false"
             ));
             continue;
         };
-        let all = name == "AllAlpha" || name == "AllBeta";
-        let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
-            if !all {
-                flags.add_error(format!("--feature-gates: unrecognized feature gate: {name}"));
-            } else if on {
+
+        if name == "AllAlpha" || name == "AllBeta" {
+            if is_on {
                 ignored.push(part);
             }
             continue;
-        };
-        let is_always_on = ALWAYS_ON_GATES.contains(gate);
-        if is_always_on {
-            ignored.push(format!("{gate} (this feature is always on)"));
         }
-        if !on {
-            enabled.remove(gate);
+        let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
+            flags.add_error(format!("--feature-gates: unrecognized feature gate: {name}"));
             continue;
+        };
+
+        if is_on {
+            enabled.insert(gate);
+        } else {
+            enabled.remove(gate);
         }
-        enabled.insert(gate);
-        if !is_always_on && !IMPLEMENTED_GATES.contains(gate) {
+
+        if ALWAYS_ON_GATES.contains(gate) {
+            ignored.push(format!("{gate} (this feature is always on)"));
+        } else if is_on && !IMPLEMENTED_GATES.contains(gate) {
             ignored.push(part);
         }
     }
+
     if !ignored.is_empty() {
-        flags
-            .warnings
-            .push(format!("these feature gates have no effect in quorate: {}", ignored.join(", ")));
+        let ignored = ignored.join(", ");
+        flags.warnings.push(format!("these feature gates have no effect in quorate: {ignored}"));
     }
     enabled
+}
+
+/// Parses `NAME=true` or `NAME=false`.
+fn parse_setting(text: &str) -> Option<(&str, bool)> {
+    let (name, value) = text.split_once('=')?;
+    Some((name.trim(), parse_bool(value.trim())?))
 }

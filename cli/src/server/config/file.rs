@@ -85,15 +85,18 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
 /// Reads the settings from the configuration file at `path`. They replace the command-line settings
 /// in `flags`; only the errors and warnings in `flags` are kept.
 pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
+    // One byte beyond the limit is enough for the parser to refuse a file that is too large.
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+
     let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(bytes));
     let mut raw_flags = parsed.unwrap_or_else(|why| {
         let mut nothing = RawFlags::default();
         nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
+
     raw_flags.check_support();
     raw_flags.check_replaced_restrictions(&flags);
     raw_flags.problems.splice(0..0, flags.problems);
@@ -110,6 +113,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
         Node::Map(settings) => settings,
         _ => return Err("the file must be a YAML mapping of \"flag: value\" entries".to_string()),
     };
+
     let mut unknown = Vec::new();
     for (key, value) in settings {
         let key = key.to_lowercase();
@@ -126,19 +130,11 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
             )),
         }
     }
+
     if !unknown.is_empty() {
-        let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match closest_flag(path) {
-            Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
-            _ => path.clone(),
-        });
-        let mut named: Vec<String> = named.collect();
-        if unknown.len() > named.len() {
-            named.push(format!("and {} more", unknown.len() - named.len()));
-        }
-        raw_flags
-            .warnings
-            .push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
+        raw_flags.warnings.push(unknown_keys_warning(&unknown));
     }
+
     // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. A
     // configuration file has no such requirement, so fill in the default of
     // `--advertise-client-urls`.
@@ -151,6 +147,19 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     Ok(raw_flags)
 }
 
+fn unknown_keys_warning(unknown: &[String]) -> String {
+    let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match closest_flag(path) {
+        Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
+        _ => path.clone(),
+    });
+    let mut named: Vec<String> = named.collect();
+    if unknown.len() > named.len() {
+        named.push(format!("and {} more", unknown.len() - named.len()));
+    }
+
+    format!("unrecognized keys in --config-file: {}", named.join(", "))
+}
+
 /// Sets the flags for the keys in `settings`. `map` is the entry of `MAPS` that says which flag
 /// each key sets. `settings` may be nested inside that map: `within` is then the path of keys that
 /// leads to it, such as `a.b.`, and is otherwise empty.
@@ -161,16 +170,19 @@ fn set_nested(
     settings: &Settings,
     unknown: &mut Vec<String>,
 ) {
+    let (map_name, entries) = map;
     for (key, value) in settings {
         let key = format!("{within}{}", key.to_lowercase());
         let deeper = format!("{key}.");
         match &**value {
-            Node::Map(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
+            Node::Map(settings) if entries.iter().any(|(name, _)| name.starts_with(&deeper)) => {
                 set_nested(raw_flags, map, &deeper, settings, unknown);
             }
             value => {
-                let flag = map.1.iter().find(|(name, _)| *name == key).map_or("", |(_, flag)| flag);
-                set(raw_flags, flag, &format!("{}.{key}", map.0), value, unknown);
+                // No flag has the empty name, so `set` reports such a key as unknown.
+                let entry = entries.iter().find(|(name, _)| *name == key);
+                let flag = entry.map_or("", |(_, flag)| flag);
+                set(raw_flags, flag, &format!("{map_name}.{key}"), value, unknown);
             }
         }
     }
@@ -190,6 +202,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         }
         return;
     };
+
     let text = match value {
         Node::Null => return,
         Node::List(parts) => {
@@ -222,6 +235,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         }
         value => string(value),
     };
+
     match (flag.name, text.as_deref()) {
         (_, None) => {
             raw_flags.problems.push(format!("{path} must be a string, a number or a list of them"));

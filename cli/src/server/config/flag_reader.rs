@@ -60,12 +60,14 @@ impl FlagReader<'_> {
     {
         let text = self.raw_flags.value(name);
         self.warnings.extend(octal_warning(&format!("--{name}"), text));
+
         let mut value = integer(text);
         let default = || integer(RawFlags::default().value(name));
         if value == Some(0) && ZERO_IS_DEFAULT.contains(&name) {
             value = default();
             self.warn_default_used(name);
         }
+
         match value.and_then(|value| T::try_from(value).ok()) {
             Some(value) if value >= min => return value,
             Some(_) => {
@@ -84,6 +86,7 @@ impl FlagReader<'_> {
                 ));
             }
         }
+
         let default = default().and_then(|value| T::try_from(value).ok());
         default.unwrap_or_else(|| panic!("--{name} has no number as its default"))
     }
@@ -98,7 +101,8 @@ impl FlagReader<'_> {
     }
 
     fn warn_default_used(&mut self, name: &str) {
-        let (text, defaults) = (self.raw_flags.value(name), RawFlags::default());
+        let text = self.raw_flags.value(name);
+        let defaults = RawFlags::default();
         let default = defaults.value(name);
         self.warnings.push(format!(
             "--{name}={text} is zero or negative; using the default, {default}, instead"
@@ -141,6 +145,7 @@ impl FlagReader<'_> {
         }
         millis(RawFlags::default().value(name)).unwrap_or_default()
     }
+
     pub fn duration_ms_at_least(&mut self, name: &str, min: &str) -> u64 {
         let text = self.raw_flags.value(name);
         if nanos(text).is_some_and(|time| Some(time) < nanos(min)) {
@@ -181,11 +186,14 @@ impl FlagReader<'_> {
     /// Parses URLs to advertise. There must be at least one, and each TCP URL needs a host.
     pub fn advertised_urls(&mut self, flag: &str) -> Vec<Url> {
         let list = self.urls(flag);
+
+        // After an error, the list may be empty only because its URLs were invalid.
         if list.is_empty() && self.problems.is_empty() {
             self.add_error(format!(
                 "--{flag} is empty: set it to a URL at which this member can be reached"
             ));
         }
+
         for url in &list {
             if url.host().is_empty() && !url.scheme().is_unix() {
                 self.add_error(format!(
@@ -206,8 +214,10 @@ impl FlagReader<'_> {
 /// `unix:/path`.
 pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
     let Some((scheme, rest)) = text.trim().split_once(':') else { return Url::parse(text) };
+
     let scheme = scheme.to_ascii_lowercase();
     let is_bare_path =
         scheme.starts_with("unix") && rest.starts_with('/') && !rest.starts_with("//");
-    Url::parse(&format!("{scheme}:{}{rest}", if is_bare_path { "//" } else { "" }))
+    let slashes = if is_bare_path { "//" } else { "" };
+    Url::parse(&format!("{scheme}:{slashes}{rest}"))
 }

@@ -12,6 +12,7 @@ use crate::Exit;
 use crate::common::go_duration::nanos;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
@@ -55,6 +56,7 @@ impl RawFlags {
     pub fn given(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
     }
+
     /// Returns the flag's value, or its default if it was not set.
     pub fn value(&self, name: &str) -> &str {
         let default = || flags().find(|f| f.name == name).expect("a known flag").default;
@@ -66,6 +68,7 @@ impl RawFlags {
         let text = Some(self.value(name)).filter(|text| !text.is_empty());
         self.raw_paths.get(name).cloned().or(text.map(PathBuf::from))
     }
+
     /// Returns the non-empty elements of a list flag.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let split = || self.value(name).split(',').map(|part| part.trim().to_string()).collect();
@@ -83,6 +86,7 @@ impl RawFlags {
     /// unless it is a path.
     fn set_raw(&mut self, name: &str, value: OsString) {
         let Some(flag) = find(name) else { return };
+
         let mut text = value.to_string_lossy().into_owned();
         match (flag.name, self.given(flag.name)) {
             // `--feature-gates` accumulates when it is repeated.
@@ -95,10 +99,13 @@ impl RawFlags {
             _ => {}
         }
         self.set(name, text);
-        match (value.to_str(), flag.value.is_path()) {
-            (Some(_), _) => {}
-            (None, true) => drop(self.raw_paths.insert(flag.name, value.into())),
-            (None, false) => self.problems.push(format!("--{name}: {value:?} is not valid UTF-8")),
+
+        if value.to_str().is_none() {
+            if flag.value.is_path() {
+                self.raw_paths.insert(flag.name, value.into());
+            } else {
+                self.problems.push(format!("--{name}: {value:?} is not valid UTF-8"));
+            }
         }
     }
 
@@ -129,6 +136,7 @@ impl RawFlags {
         let mut ignored = Vec::new();
         for flag in flags() {
             let Some(value) = self.values.get(flag.name) else { continue };
+
             if V2.iter().any(|old| old.name == flag.name) {
                 let name = flag.name;
                 ignored.push(format!(
@@ -138,6 +146,7 @@ impl RawFlags {
                     continue;
                 }
             }
+
             if !differs_from_default(flag, value) {
                 continue;
             }
@@ -150,6 +159,7 @@ impl RawFlags {
                 }
             }
         }
+
         if !ignored.is_empty() {
             self.warnings.push(format!("flags without effect in quorate: {}", ignored.join("; ")));
         }
@@ -228,10 +238,34 @@ pub fn parse(
             ),
         ));
     }
-    // The flag names exactly as given on the command line, with any `experimental-` prefix.
+
+    let given_names = add_args(&mut raw_flags, args)?;
+
+    let env: Vec<(OsString, OsString)> = env.into_iter().collect();
+    if raw_flags.path("config-file").is_none()
+        && let Some((_, path)) = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE")
+    {
+        raw_flags.set_raw("config-file", path.clone());
+    }
+
+    if raw_flags.path("config-file").is_some() {
+        keep_only_config_file(&mut raw_flags, &env);
+    } else {
+        add_env(&mut raw_flags, &given_names, env);
+        raw_flags.check_support();
+    }
+    Ok(raw_flags)
+}
+
+/// Returns the flag names exactly as given on the command line, with any `experimental-` prefix.
+fn add_args(
+    raw_flags: &mut RawFlags,
+    mut args: Peekable<impl Iterator<Item = OsString>>,
+) -> Result<BTreeSet<String>, Exit> {
     let mut given_names = BTreeSet::new();
     while let Some(raw) = args.next() {
         let arg = raw.to_string_lossy();
+
         // `--` marks the end of the flags. The server takes no positional arguments, so anything
         // after it is an error.
         if arg == "--" {
@@ -240,6 +274,7 @@ pub fn parse(
                 .extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
             break;
         }
+
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             let is_ctl_command = crate::tool_commands().ctl.find_subcommand(&*arg).is_some();
             let hint = if is_ctl_command {
@@ -250,20 +285,18 @@ pub fn parse(
             raw_flags.problems.push(format!("'{arg}' is not a valid flag{hint}"));
             continue;
         };
+
         let name = flag.split('=').next().unwrap_or_default();
         let value = raw.as_bytes().splitn(2, |byte| *byte == b'=').nth(1);
         let value = value.map(|value| OsStr::from_bytes(value).to_owned());
+        let is_false = value.as_ref().and_then(|value| parse_bool(value.to_str()?)) == Some(false);
         match name {
-            "version"
-                if value.as_ref().and_then(|argument| parse_bool(argument.to_str()?))
-                    == Some(false) =>
-            {
-                continue;
-            }
+            "version" if is_false => continue,
             "version" => return Err(Exit::print(version())),
             "help" | "h" => return Err(Exit::print(help())),
             _ => {}
         }
+
         let is_switch = match find(name) {
             Some(flag) => flag.value == Value::Switch,
             None if OBSOLETE.contains(&name) => true,
@@ -279,10 +312,11 @@ pub fn parse(
                 continue;
             }
         };
+
         let value = match value {
             Some(value) => value,
             // Accept a boolean flag's value as a separate argument (`--flag false`). Go's flag
-            // parser refuses this form, but earlier releases of Quorate accepted it.
+            // parser refuses this form, but the server has no positional argument that it could be.
             None if is_switch => args
                 .next_if(|next| next.to_str().and_then(parse_bool).is_some())
                 .unwrap_or_else(|| "true".into()),
@@ -294,38 +328,31 @@ pub fn parse(
                 }
             },
         };
+
         given_names.insert(name.to_string());
         raw_flags.set_raw(name, value);
     }
-    let env: Vec<(OsString, OsString)> = env.into_iter().collect();
-    if raw_flags.path("config-file").is_none()
-        && let Some((_, path)) = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE")
-    {
-        raw_flags.set_raw("config-file", path.clone());
-    }
-    if raw_flags.path("config-file").is_some() {
-        let names = raw_flags.values.keys().filter(|name| **name != "config-file");
-        let ignored: Vec<String> = names.map(|name| format!("--{name}")).collect();
-        if !ignored.is_empty() {
-            raw_flags.warnings.push(format!(
-                "--config-file is set, so these flags are ignored: {}",
-                ignored.join(", ")
-            ));
-        }
+    Ok(given_names)
+}
 
-        let is_set = |name: &&str| {
-            let variable = env.iter().find(|(variable, _)| *variable == *env_name(name));
-            let value = raw_flags.given(name).or(variable.and_then(|(_, value)| value.to_str()));
-            value.is_some_and(is_in_force)
-        };
-        raw_flags.replaced_restrictions = RESTRICTIONS.into_iter().filter(is_set).collect();
-
-        raw_flags.values.retain(|name, _| *name == "config-file");
-        return Ok(raw_flags);
+/// Drops the settings that a configuration file replaces, and remembers the restrictions among them.
+fn keep_only_config_file(raw_flags: &mut RawFlags, env: &[(OsString, OsString)]) {
+    let names = raw_flags.values.keys().filter(|name| **name != "config-file");
+    let ignored: Vec<String> = names.map(|name| format!("--{name}")).collect();
+    if !ignored.is_empty() {
+        let ignored = ignored.join(", ");
+        let warning = format!("--config-file is set, so these flags are ignored: {ignored}");
+        raw_flags.warnings.push(warning);
     }
-    add_env(&mut raw_flags, &given_names, env);
-    raw_flags.check_support();
-    Ok(raw_flags)
+
+    let is_set = |name: &&str| {
+        let variable = env.iter().find(|(variable, _)| *variable == *env_name(name));
+        let value = raw_flags.given(name).or(variable.and_then(|(_, value)| value.to_str()));
+        value.is_some_and(is_in_force)
+    };
+    raw_flags.replaced_restrictions = RESTRICTIONS.into_iter().filter(is_set).collect();
+
+    raw_flags.values.retain(|name, _| *name == "config-file");
 }
 
 fn add_env(
@@ -335,6 +362,7 @@ fn add_env(
 ) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
     let by_flag: BTreeSet<&'static str> = raw_flags.values.keys().copied().collect();
+
     let mut set: Vec<(String, OsString)> = env
         .into_iter()
         .filter_map(|(k, v)| Some((k.into_string().ok()?, v)))
@@ -342,6 +370,7 @@ fn add_env(
         .collect();
     // Apply the `ETCD_EXPERIMENTAL_X` variables first, so that `ETCD_X` wins if both are set.
     set.sort_by_key(|(k, _)| (!k.starts_with("ETCD_EXPERIMENTAL_"), k.clone()));
+
     let mut unknown = Vec::new();
     for (variable, value) in set {
         let Some(name) = names.get(&variable) else {
@@ -355,9 +384,13 @@ fn add_env(
             ));
             continue;
         }
+
         // An empty variable counts as unset, as in etcd.
+        if value.is_empty() {
+            continue;
+        }
+
         match find(name).filter(|flag| by_flag.contains(flag.name)) {
-            _ if value.is_empty() => {}
             // The variable and a command-line flag set the same option, but only one of them uses
             // the `experimental-` name. etcd sees no conflict between the two names and starts
             // normally, so only warn.
@@ -367,6 +400,7 @@ fn add_env(
             None => raw_flags.set_raw(name, value),
         }
     }
+
     if !unknown.is_empty() {
         raw_flags
             .warnings

@@ -14,7 +14,7 @@ pub(crate) mod yaml;
 
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
-use super::memory_limit::Memory;
+use super::memory_limit::{self, Memory};
 use crate::common::go_duration::nanos_or_zero;
 use crate::common::go_quote::escape_controls;
 use auth_token::TokenOptions;
@@ -179,11 +179,9 @@ impl Config {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
         warnings.append(&mut reader.warnings);
+
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
-        match lines.is_empty() {
-            true => Ok(config),
-            false => invalid(lines.join("\n")),
-        }
+        if lines.is_empty() { Ok(config) } else { invalid(lines.join("\n")) }
     }
 
     fn read(flags: &mut FlagReader<'_>) -> Config {
@@ -191,10 +189,12 @@ impl Config {
         if name.is_empty() || name.contains(['=', ',']) {
             flags.add_error("--name must not be empty and must not contain '=' or ','");
         }
+
         let listen_peer_urls = flags.listen_urls("listen-peer-urls");
         let listen_client_urls = flags.listen_urls("listen-client-urls");
         let listen_client_http_urls = flags.listen_urls("listen-client-http-urls");
         let listen_metrics_urls = flags.listen_urls("listen-metrics-urls");
+
         let advertise_peer_urls = flags.advertised_urls("initial-advertise-peer-urls");
         let advertise_client_urls = flags.advertised_urls("advertise-client-urls");
         let given = |name| flags.raw_flags.given(name).is_some();
@@ -204,6 +204,7 @@ impl Config {
                  set it to the URLs at which clients can reach this member",
             );
         }
+
         let client_tls = tls::client_tls_options(flags);
         let peer_tls = tls::peer_tls_options(flags);
         tls::check_urls(
@@ -212,73 +213,25 @@ impl Config {
             &listen_metrics_urls,
             (&peer_tls, &listen_peer_urls),
         );
-        let this_member =
-            InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
-        let discovery = Discovery::read(flags);
+
         let data_dir = flags.path("data-dir");
         let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
         let data_dir = data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.quorate")));
-        let initial_cluster = match flags.raw_flags.given("initial-cluster") {
-            None => vec![this_member],
-            Some("") if discovery.is_some() => vec![this_member],
-            Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
-            Some(text) => parse_cluster(text).unwrap_or_else(|error| {
-                // Like etcd, treat an invalid `--initial-cluster` as an error only if the member
-                // has no data yet. A member with data does not use the flag, so it gets a warning.
-                let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
-                match dirs.any(|dir| dir.join("member/snap/db").exists()) {
-                    true => flags.warnings.push(format!(
-                        "{error} (starting anyway: the member already has data, so \
-                         --initial-cluster is not used)"
-                    )),
-                    false => flags.add_error(error.0),
-                }
-                Vec::new()
-            }),
-        };
 
-        let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
-        let election_ms: u64 = flags.number("election-timeout", 1);
-        if election_ms < heartbeat_ms.saturating_mul(5) {
-            flags.add_error(format!(
-                "--election-timeout[{election_ms}ms] should be at least as 5 times as \
-                 --heartbeat-interval[{heartbeat_ms}ms]"
-            ));
-        }
-        if election_ms > ELECTION_MS_MAX {
-            flags.add_error(format!(
-                "--election-timeout[{election_ms}ms] is too long, and should be set less than \
-                 {ELECTION_MS_MAX}ms"
-            ));
-        }
-
-        let request_bytes_max = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
-        if request_bytes_max > REQUEST_BYTES_RECOMMENDED_MAX {
-            flags.warnings.push(format!(
-                "--max-request-bytes={request_bytes_max} exceeds the recommended maximum of \
-                 {REQUEST_BYTES_RECOMMENDED_MAX} bytes"
-            ));
-        }
-        let quota_bytes = match flags.number("quota-backend-bytes", i64::MIN) {
-            0 => Some(QUOTA_BYTES_DEFAULT),
-            bytes => u64::try_from(bytes).ok(),
+        let discovery = Discovery::read(flags);
+        let this_member =
+            InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
+        let has_data = || {
+            let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
+            dirs.any(|dir| dir.join("member/snap/db").exists())
         };
-        if quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_RECOMMENDED_MAX) {
-            flags.warnings.push(format!(
-                "--quota-backend-bytes exceeds the recommended maximum of \
-                 {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
-            ));
-        }
+        let initial_cluster = initial_cluster(flags, this_member, discovery.is_some(), has_data);
+
+        let (heartbeat_ms, election_ms) = raft_timing(flags);
+        let request_bytes_max = request_bytes_max(flags);
+        let quota_bytes = quota_bytes(flags);
         let gates = feature_gates::enabled(flags);
-        let on = |name: &str| gates.contains(name);
-        // Validate the intervals of etcd's periodic corruption checks, but discard them. Quorate
-        // does not need them, because it compares replicas continuously.
-        flags.duration_ms("corrupt-check-time");
-        flags.duration_ms_at_least("compact-hash-check-time", "1ns");
-
-        // These have no effect either, but a malformed value is an error, as in etcd.
-        flags.duration_ms("grpc-keepalive-min-time");
-        flags.switch("socket-reuse-address");
+        check_unused_flags(flags);
 
         let validity = flags.raw_flags.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
@@ -287,6 +240,7 @@ impl Config {
                 "--self-signed-cert-validity=0 is too small: it must be at least 1 year",
             );
         }
+
         Config {
             data_dir,
             fallback_data_dir,
@@ -334,90 +288,35 @@ impl Config {
                 .saturating_mul(1 << 20),
             unsafe_no_fsync: flags.switch("unsafe-no-fsync"),
             memory_lock: flags.switch("memory-mlock"),
-            initial_corrupt_check: on("InitialCorruptCheck"),
+            initial_corrupt_check: gates.contains("InitialCorruptCheck"),
             request_bytes_max,
             txn_ops_max: flags.number("max-txn-ops", 0),
             concurrent_streams_max: flags.number("max-concurrent-streams", 1),
-            keepalive: {
-                let interval_ms = flags.duration_ms("grpc-keepalive-interval");
-                let timeout_ms = flags.duration_ms("grpc-keepalive-timeout");
-                // An interval or a timeout of 0 disables pings.
-                Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
-            },
+            keepalive: keepalive(flags),
             reuse_port: flags.switch("socket-reuse-port"),
             grpc_gateway: flags.switch("enable-grpc-gateway"),
             console: flags.switch("enable-console"),
             cors: flags.list("cors"),
             host_whitelist: flags.list("host-whitelist"),
-            keyspace_domain: {
-                let domain = flags.raw_flags.value("keyspace-domain");
-                let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
-                flags.or_fallback(
-                    domain.map_err(|error| format!("--keyspace-domain: {error}")),
-                    None,
-                )
-            },
-            listen_keyspace_urls: {
-                let urls = flags.list("listen-keyspace-urls").into_iter().map(|text| {
-                    let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
-                    match is_keyspace_name(name) {
-                        true => Ok((name.to_string(), Url::parse(url)?)),
-                        false => Err(format!("{name:?} is not a valid keyspace name")),
-                    }
-                });
-                let urls: Result<_, String> = urls.collect();
-                let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
-                flags.or_fallback(urls, Vec::new())
-            },
+            keyspace_domain: keyspace_domain(flags),
+            listen_keyspace_urls: keyspace_urls(flags),
             auth_token: {
                 let token = TokenOptions::parse(flags.raw_flags.value("auth-token"));
                 flags.or_fallback(token, TokenOptions::Simple)
             },
             auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
-            progress_interval_ms: match flags.duration_ms("watch-progress-notify-interval") {
-                ms @ PROGRESS_INTERVAL_MIN_MS.. => ms,
-                ms => {
-                    flags.warnings.push(format!(
-                        "--watch-progress-notify-interval={ms}ms is below the minimum, so \
-                         {PROGRESS_INTERVAL_MIN_MS}ms is used instead"
-                    ));
-                    PROGRESS_INTERVAL_MIN_MS
-                }
-            },
-            lease_checkpoints: on("LeaseCheckpoint"),
-            bcrypt_cost: match flags.number("bcrypt-cost", i128::MIN) {
-                cost @ 4..=31 => cost as u32,
-                cost => {
-                    let warning = format!(
-                        "--bcrypt-cost={cost} is outside the range 4 to 31; using 10 instead"
-                    );
-                    flags.warnings.push(warning);
-                    10
-                }
-            },
+            progress_interval_ms: progress_interval_ms(flags),
+            lease_checkpoints: gates.contains("LeaseCheckpoint"),
+            bcrypt_cost: bcrypt_cost(flags),
             client_threads: match flags.number("client-threads", 0) {
-                0 => {
-                    let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-                    Memory::of_this_process().usable_cores(cores)
-                }
-                n => n,
+                0 => memory_limit::usable_cores(),
+                count => count,
             },
             log: log_options(flags),
             warning_apply_ms: flags.duration_ms("warning-apply-duration"),
             warning_request_ms: flags.duration_ms("warning-unary-request-duration"),
             traces: traces(flags),
-            metrics_extensive: match flags.raw_flags.value("metrics") {
-                "basic" => false,
-                "extensive" => true,
-                other => {
-                    let warning = format!(
-                        "--metrics={other} is invalid (expected basic or extensive); using \
-                            basic instead"
-                    );
-                    flags.warnings.push(warning);
-                    false
-                }
-            },
+            metrics_extensive: has_extensive_metrics(flags),
             apply_threads: flags.number_at_most("apply-threads", APPLY_THREADS_MAX),
             leader_priority: flags.number_at_most("leader-priority", LEADER_PRIORITY_MAX.into())
                 as u8,
@@ -452,6 +351,155 @@ impl Config {
     }
 }
 
+fn initial_cluster(
+    flags: &mut FlagReader<'_>,
+    this_member: InitialMember,
+    uses_discovery: bool,
+    has_data: impl FnOnce() -> bool,
+) -> Vec<InitialMember> {
+    let parsed = match flags.raw_flags.given("initial-cluster") {
+        None => Ok(vec![this_member]),
+        Some("") if uses_discovery => Ok(vec![this_member]),
+        Some(INITIAL_CLUSTER_DEFAULT) if this_member.name != "default" => Ok(vec![this_member]),
+        Some(text) => parse_cluster(text),
+    };
+
+    // Like etcd, treat an invalid `--initial-cluster` as an error only if the member has no data
+    // yet. A member with data does not use the flag, so it gets a warning.
+    parsed.unwrap_or_else(|error| {
+        if has_data() {
+            flags.warnings.push(format!(
+                "{error} (starting anyway: the member already has data, so --initial-cluster is \
+                 not used)"
+            ));
+        } else {
+            flags.add_error(error.0);
+        }
+        Vec::new()
+    })
+}
+
+/// Returns the heartbeat interval and the election timeout, in milliseconds.
+fn raft_timing(flags: &mut FlagReader<'_>) -> (u64, u64) {
+    let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
+    let election_ms: u64 = flags.number("election-timeout", 1);
+
+    if election_ms < heartbeat_ms.saturating_mul(5) {
+        flags.add_error(format!(
+            "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat_ms}ms]"
+        ));
+    }
+    if election_ms > ELECTION_MS_MAX {
+        flags.add_error(format!(
+            "--election-timeout[{election_ms}ms] is too long, and should be set less than \
+             {ELECTION_MS_MAX}ms"
+        ));
+    }
+    (heartbeat_ms, election_ms)
+}
+
+fn request_bytes_max(flags: &mut FlagReader<'_>) -> usize {
+    let bytes = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
+    if bytes > REQUEST_BYTES_RECOMMENDED_MAX {
+        flags.warnings.push(format!(
+            "--max-request-bytes={bytes} exceeds the recommended maximum of \
+             {REQUEST_BYTES_RECOMMENDED_MAX} bytes"
+        ));
+    }
+    bytes
+}
+
+/// Returns `None` for a negative value, which disables the quota.
+fn quota_bytes(flags: &mut FlagReader<'_>) -> Option<u64> {
+    let bytes = match flags.number("quota-backend-bytes", i64::MIN) {
+        0 => QUOTA_BYTES_DEFAULT,
+        bytes => u64::try_from(bytes).ok()?,
+    };
+    if bytes > QUOTA_BYTES_RECOMMENDED_MAX {
+        flags.warnings.push(format!(
+            "--quota-backend-bytes exceeds the recommended maximum of \
+             {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
+        ));
+    }
+    Some(bytes)
+}
+
+/// Reports malformed values of flags that Quorate does not use, as etcd would.
+fn check_unused_flags(flags: &mut FlagReader<'_>) {
+    // Quorate needs no periodic corruption checks, because it compares replicas continuously.
+    flags.duration_ms("corrupt-check-time");
+    flags.duration_ms_at_least("compact-hash-check-time", "1ns");
+
+    flags.duration_ms("grpc-keepalive-min-time");
+    flags.switch("socket-reuse-address");
+}
+
+fn keepalive(flags: &mut FlagReader<'_>) -> Keepalive {
+    let interval_ms = flags.duration_ms("grpc-keepalive-interval");
+    let timeout_ms = flags.duration_ms("grpc-keepalive-timeout");
+
+    // An interval or a timeout of 0 disables pings.
+    Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
+}
+
+fn keyspace_domain(flags: &mut FlagReader<'_>) -> Option<String> {
+    let text = flags.raw_flags.value("keyspace-domain");
+    if text.is_empty() {
+        return None;
+    }
+
+    let domain = naming::domain(text).map_err(|error| format!("--keyspace-domain: {error}"));
+    flags.or_fallback(domain.map(Some), None)
+}
+
+fn keyspace_urls(flags: &mut FlagReader<'_>) -> Vec<(String, Url)> {
+    let parse = |text: &String| {
+        let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
+        if !is_keyspace_name(name) {
+            return Err(format!("{name:?} is not a valid keyspace name"));
+        }
+        Ok((name.to_string(), Url::parse(url)?))
+    };
+
+    let urls: Result<_, String> = flags.list("listen-keyspace-urls").iter().map(parse).collect();
+    let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
+    flags.or_fallback(urls, Vec::new())
+}
+
+fn progress_interval_ms(flags: &mut FlagReader<'_>) -> u64 {
+    let ms = flags.duration_ms("watch-progress-notify-interval");
+    if ms < PROGRESS_INTERVAL_MIN_MS {
+        flags.warnings.push(format!(
+            "--watch-progress-notify-interval={ms}ms is below the minimum, so \
+             {PROGRESS_INTERVAL_MIN_MS}ms is used instead"
+        ));
+    }
+    ms.max(PROGRESS_INTERVAL_MIN_MS)
+}
+
+fn bcrypt_cost(flags: &mut FlagReader<'_>) -> u32 {
+    match flags.number("bcrypt-cost", i128::MIN) {
+        cost @ 4..=31 => cost as u32,
+        cost => {
+            let warning =
+                format!("--bcrypt-cost={cost} is outside the range 4 to 31; using 10 instead");
+            flags.warnings.push(warning);
+            10
+        }
+    }
+}
+
+fn has_extensive_metrics(flags: &mut FlagReader<'_>) -> bool {
+    let text = flags.raw_flags.value("metrics");
+    if !matches!(text, "basic" | "extensive") {
+        flags.warnings.push(format!(
+            "--metrics={text} is invalid (expected basic or extensive); using basic instead"
+        ));
+    }
+    text == "extensive"
+}
+
 fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
     let text = flags.raw_flags.value("log-level");
     let level = logging::level(text).unwrap_or_else(|| {
@@ -460,14 +508,17 @@ fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
         ));
         tracing::level_filters::LevelFilter::INFO
     });
+
     let format = match flags.raw_flags.value("log-format") {
         "" => Format::Json,
         _ => flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]),
     };
-    if flags.raw_flags.value("logger") != "zap" {
-        let logger = flags.raw_flags.value("logger");
+
+    let logger = flags.raw_flags.value("logger");
+    if logger != "zap" {
         flags.add_error(format!("--logger={logger} is not supported: expected zap"));
     }
+
     let mut outputs = Vec::new();
     for name in flags.list("log-outputs") {
         let output = match name.as_str() {
@@ -480,31 +531,38 @@ fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
             outputs.push(output);
         }
     }
-    let rotation = flags.switch("enable-log-rotation").then(|| {
-        let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
-        if files != 1 {
-            flags.add_error(
-                "--log-outputs requires a single file path when --enable-log-rotation is set",
-            );
-        }
-        let text = flags.raw_flags.value("log-rotation-config-json");
-        match Rotation::parse(text) {
-            Ok((rotation, ignored)) => {
-                if !ignored.is_empty() {
-                    let ignored = ignored.join(", ");
-                    let warning =
-                        format!("--log-rotation-config-json: {ignored}: no effect in quorate");
-                    flags.warnings.push(warning);
-                }
-                Some(rotation)
+
+    let rotation = log_rotation(flags, &outputs);
+    LogOptions { level, format, outputs, rotation }
+}
+
+fn log_rotation(flags: &mut FlagReader<'_>, outputs: &[Output]) -> Option<Rotation> {
+    if !flags.switch("enable-log-rotation") {
+        return None;
+    }
+
+    let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
+    if files != 1 {
+        flags.add_error(
+            "--log-outputs requires a single file path when --enable-log-rotation is set",
+        );
+    }
+
+    match Rotation::parse(flags.raw_flags.value("log-rotation-config-json")) {
+        Ok((rotation, ignored)) => {
+            if !ignored.is_empty() {
+                let ignored = ignored.join(", ");
+                let warning =
+                    format!("--log-rotation-config-json: {ignored}: no effect in quorate");
+                flags.warnings.push(warning);
             }
-            Err(why) => {
-                flags.add_error(format!("--log-rotation-config-json: {why}"));
-                None
-            }
+            Some(rotation)
         }
-    });
-    LogOptions { level, format, outputs, rotation: rotation.flatten() }
+        Err(why) => {
+            flags.add_error(format!("--log-rotation-config-json: {why}"));
+            None
+        }
+    }
 }
 
 fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
@@ -512,13 +570,12 @@ fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
     if !flags.switch("enable-distributed-tracing") {
         return None;
     }
+
     let per_million = rate.try_into().ok().filter(|rate| *rate <= 1_000_000);
-    let per_million = flags.or_fallback(
-        per_million.ok_or(format!(
-            "--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000"
-        )),
-        0,
-    );
+    let why =
+        format!("--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000");
+    let per_million = flags.or_fallback(per_million.ok_or(why), 0);
+
     Some(TraceOptions {
         address: flags.text("distributed-tracing-address"),
         service_name: flags.text("distributed-tracing-service-name"),
@@ -552,6 +609,7 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
                 ));
                 Some(count)
             });
+
             let count = count.and_then(|count| count.try_into().ok());
             let why = format!("--auto-compaction-retention={text} is not a number of revisions");
             let count = flags.or_fallback(count.ok_or(why), 0);
@@ -573,21 +631,20 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| !name.is_empty()) else {
             return invalid(format!("--initial-cluster: \"{part}\" is not name=URL"));
         };
-        let urls = url.split(',').map(parse_url).collect::<Result<Vec<Url>, String>>();
-        for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
-            if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
-                return invalid(format!(
-                    "--initial-cluster: {url} is given for both {} and {name}: each member needs \
-                     its own URL",
-                    other.0
-                ));
-            }
-            members.entry(name).or_default().push(url);
+        let url = parse_url(url).map_err(|why| ConfigError(format!("--initial-cluster: {why}")))?;
+
+        if let Some((other, _)) = members.iter().find(|(_, urls)| urls.contains(&url)) {
+            return invalid(format!(
+                "--initial-cluster: {url} is given for both {other} and {name}: each member needs \
+                 its own URL"
+            ));
         }
+        members.entry(name).or_default().push(url);
     }
     if members.is_empty() {
         return invalid("--initial-cluster is empty: list every initial member as name=URL");
     }
+
     let member = |(name, mut peer_urls): (&str, Vec<Url>)| {
         peer_urls.sort();
         InitialMember { name: name.to_string(), peer_urls }

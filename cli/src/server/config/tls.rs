@@ -10,6 +10,7 @@ pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
         ..common_tls_options(flags, "")
     };
+
     // Validate `--tls-min-version` and `--tls-max-version` even if TLS is not in use. This one
     // check also covers peer connections, which use the same two flags.
     if let Err(why) = suites::versions(&options) {
@@ -46,6 +47,7 @@ fn common_tls_options(flags: &mut FlagReader<'_>, prefix: &str) -> TlsOptions {
         self_signed_years: flags.number("self-signed-cert-validity", 1),
         ..TlsOptions::default()
     };
+
     for (cert, key, name) in [
         (&options.cert_file, &options.key_file, ""),
         (&options.client_cert_file, &options.client_key_file, "client-"),
@@ -67,18 +69,25 @@ pub fn check_urls(
     (peer_tls, peer_urls): (&TlsOptions, &[Url]),
 ) {
     let secure = |urls: &[Url]| urls.iter().find(|url| url.scheme().is_secure()).cloned();
-    if let (Some(url), false) = (secure(client_urls), client_tls.is_enabled()) {
+
+    if let Some(url) = secure(client_urls)
+        && !client_tls.is_enabled()
+    {
         flags.add_error(format!(
             "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
              HTTPS scheme"
         ));
     }
+
     if secure(metrics_urls).is_some() && !client_tls.is_enabled() {
         flags.add_error(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         );
     }
-    if let (Some(url), false) = (secure(peer_urls), peer_tls.is_enabled()) {
+
+    if let Some(url) = secure(peer_urls)
+        && !peer_tls.is_enabled()
+    {
         flags.add_error(format!(
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} \
              with HTTPS scheme"

@@ -14,6 +14,7 @@ pub fn version() -> String {
         "aarch64" => "arm64",
         other => other,
     };
+
     let lines = [
         format!("etcd Version: {ETCD_VERSION}"),
         format!("Git SHA: {}", env!("QUORATE_COMMIT")),
