@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 use std::rc::Rc;
-use yaml_rust2::Yaml;
 
 /// Maximum number of unknown keys that the warning lists. Each is cut to `UNKNOWN_CHARS_MAX`
 /// characters.
@@ -254,13 +253,24 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
 fn string(value: &Node) -> Option<String> {
     match value {
         Node::Text(text) => Some(text.clone()),
-        Node::Plain(text) => Some(match Yaml::from_str(text) {
-            Yaml::Integer(number) => number.to_string(),
-            Yaml::Boolean(truth) => truth.to_string(),
-            _ => text.clone(),
-        }),
+        Node::Plain(text) => Some(canonical(text)),
         _ => None,
     }
+}
+
+/// Writes an unquoted integer in decimal, and a boolean in lower case. The result must never change:
+/// the default data directory and the cluster ID are derived from such strings.
+fn canonical(text: &str) -> String {
+    if matches!(text, "True" | "TRUE" | "False" | "FALSE") {
+        return text.to_lowercase();
+    }
+
+    let number = match text.split_at_checked(2) {
+        Some(("0x", digits)) => i64::from_str_radix(digits, 16),
+        Some(("0o", digits)) => i64::from_str_radix(digits, 8),
+        _ => text.parse(),
+    };
+    number.map_or_else(|_| text.to_string(), |number| number.to_string())
 }
 
 #[cfg(test)]
@@ -351,6 +361,12 @@ discovery-config:
             ("snapshot-count: 010", "snapshot-count", "8"),
             ("snapshot-count: '010'", "snapshot-count", "10"),
             ("grpc-keepalive-timeout: 2e9", "grpc-keepalive-timeout", "2000000000ns"),
+            ("name: 0x10", "name", "16"),
+            ("name: 0o10", "name", "8"),
+            ("name: +010", "name", "10"),
+            ("name: 1.50", "name", "1.50"),
+            ("name: TRUE", "name", "true"),
+            ("name: '0x10'", "name", "0x10"),
             ("pre-vote: n", "pre-vote", "false"),
             ("x: &x {name: a}\n<<: *x", "name", "a"),
             ("ClientTLSInfo: {CRLFile: c}", "client-crl-file", "c"),

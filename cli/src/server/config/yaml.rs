@@ -3,10 +3,11 @@
 //! The dialect is etcd's: YAML 1.1 in UTF-8 or UTF-16, with merge keys. The last of duplicate keys
 //! wins. Scalars are kept as text, because their type depends on the setting.
 
+mod events;
+
 use base64::Engine as _;
-use libyaml_safer::{EventData, ScalarStyle};
+use events::{Event, Parser};
 use std::collections::BTreeMap;
-use std::panic;
 use std::rc::Rc;
 
 /// Maximum file size. For comparison, etcd's sample file is 4 kB, including its comments.
@@ -16,10 +17,6 @@ const DEPTH_MAX: usize = 100;
 /// expanded document's text in the same way.
 const NODES_MAX: usize = 50_000;
 const TEXT_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of a file that is retried with the YAML 1.2 parser after a YAML 1.1 syntax error.
-/// The limit is low because that parser can use about 200 bytes of memory per input byte inside
-/// `[...]` or `{...}`.
-const YAML_1_2_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Node {
@@ -37,103 +34,49 @@ pub fn parse(bytes: &[u8]) -> Result<Rc<Node>, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("the file is larger than the limit of {FILE_BYTES_MAX} bytes"));
     }
-    let text = decode(bytes)?;
-    let outcome = match parse_1_1(&text) {
-        // Retry as YAML 1.2, which allows some syntax that 1.1 does not, such as dots in anchor
-        // names.
-        Err(Error::Syntax(why)) if text.len() <= YAML_1_2_BYTES_MAX => {
-            parse_1_2(&text).map_err(|_| Error::Syntax(why))
-        }
-        outcome => outcome,
-    };
-    outcome.map_err(|(Error::Syntax(why) | Error::Content(why))| why)
-}
 
-/// Decodes UTF-8 or UTF-16, depending on the byte order mark, and removes the mark.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = bytes.as_chunks();
-        let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-        text.ok().filter(|_| odd.is_empty()).ok_or("the file is not valid UTF-16")
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
-            format!("byte {} is not valid UTF-8", error.utf8_error().valid_up_to())
-        })?,
-    };
+    // A byte order mark overrides UTF-8, and is removed.
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed {
+        return Err(format!("the file is not valid {}: save it as UTF-8", encoding.name()));
+    }
+    // The usual cause is UTF-16 without a byte order mark.
     if text.contains('\0') {
         return Err("the file contains a NUL character: save it as UTF-8".into());
     }
-    Ok(text.trim_start_matches('\u{feff}').to_string())
-}
 
-enum Error {
-    Syntax(String),
-    /// An error other than a syntax error, such as an exceeded size limit. The file is not retried
-    /// with the YAML 1.2 parser, because that would not help.
-    Content(String),
-}
-
-fn parse_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // The parser panics on a tag that is followed by a comma (`[!a, b]`). Catch that panic, and
-    // silence its message with an empty panic hook. The hook is global, but no other thread has
-    // started yet, so it hides no other panic.
-    let hook = panic::take_hook();
-    panic::set_hook(Box::new(|_| {}));
-    let outcome = panic::catch_unwind(|| build_1_1(text));
-    panic::set_hook(hook);
-    outcome.unwrap_or_else(|_| Err(Error::Syntax("the file is not valid YAML".into())))
-}
-
-fn build_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // The parser needs a line break after a block scalar, so append one if the file has no final
-    // line break. If that line break ends up in a scalar's value, the code below removes it.
-    let is_last_line_open = !text.rsplit('\n').next().unwrap_or_default().trim().is_empty();
-    let input = format!("{text}{}", if text.ends_with('\n') { "" } else { "\n" });
-    let mut parser = libyaml_safer::Parser::new();
-    parser.set_input(input.as_bytes());
+    let text: String = text.split_inclusive(['\n', '\r']).map(tidied).collect();
+    let mut parser = Parser::new(&text);
     let mut tree = Builder::default();
     loop {
-        let event = parser.parse().map_err(|error| Error::Syntax(error.to_string()))?;
-        match event.data {
-            EventData::StreamStart { .. } | EventData::DocumentStart { .. } => {}
-            EventData::DocumentEnd { .. } | EventData::StreamEnd => return Ok(tree.finish()),
-            EventData::Alias { anchor } => tree.alias(&anchor)?,
-            EventData::Scalar { anchor, tag, mut value, style, .. } => {
-                let is_last = is_last_line_open && event.end_mark.index > text.len() as u64;
-                if is_last && value.ends_with('\n') {
-                    value.pop();
-                }
-                tree.scalar(anchor, tag.as_deref(), value, style == ScalarStyle::Plain)?;
+        match parser.next_event()? {
+            Event::Start => {}
+            Event::Scalar { anchor, tag, text, is_plain } => {
+                tree.scalar(anchor, tag.as_deref(), text, is_plain)?;
             }
-            EventData::SequenceStart { anchor, .. } => tree.open(anchor, false)?,
-            EventData::MappingStart { anchor, .. } => tree.open(anchor, true)?,
-            EventData::SequenceEnd | EventData::MappingEnd => tree.close()?,
+            Event::Alias { anchor } => tree.alias(&anchor)?,
+            Event::Open { anchor, is_map } => tree.open(anchor, is_map)?,
+            Event::Close => tree.close()?,
+            Event::End => return Ok(tree.finish()),
         }
     }
 }
 
-fn parse_1_2(text: &str) -> Result<Rc<Node>, Error> {
-    use yaml_rust2::parser::{Event, Parser};
-    use yaml_rust2::scanner::TScalarStyle;
-    let name = |anchor: usize| (anchor > 0).then(|| anchor.to_string());
-    let (mut parser, mut tree) = (Parser::new_from_str(text), Builder::default());
-    loop {
-        match parser.next_token().map_err(|error| Error::Syntax(error.to_string()))?.0 {
-            Event::Nothing | Event::StreamStart | Event::DocumentStart => {}
-            Event::DocumentEnd | Event::StreamEnd => return Ok(tree.finish()),
-            Event::Alias(anchor) => tree.alias(&anchor.to_string())?,
-            Event::Scalar(value, style, anchor, tag) => {
-                let tag = tag.map(|tag| tag.handle + &tag.suffix);
-                tree.scalar(name(anchor), tag.as_deref(), value, style == TScalarStyle::Plain)?;
-            }
-            Event::SequenceStart(anchor, _) => tree.open(name(anchor), false)?,
-            Event::MappingStart(anchor, _) => tree.open(name(anchor), true)?,
-            Event::SequenceEnd | Event::MappingEnd => tree.close()?,
-        }
+/// Rids a line of the invisible characters that libyaml refuses although they mean nothing: tabs in
+/// a blank line, before a comment or after a list's dash, and control characters in a comment line.
+fn tidied(line: &str) -> String {
+    let content = line.trim_start_matches([' ', '\t']);
+    let indentation = &line[..line.len() - content.len()];
+
+    if content.is_empty() || content.starts_with(['#', '\r', '\n']) {
+        let is_refused = |c: char| c.is_control() && !matches!(c, '\t' | '\r' | '\n' | '\u{85}');
+        return indentation.replace('\t', "") + &content.replace(is_refused, "");
     }
+
+    // A tab that indents a setting remains an error, because its width is unknown.
+    let value = content.trim_start_matches(['-', ' ', '\t']);
+    let dashes = content[..content.len() - value.len()].replace('\t', " ");
+    format!("{indentation}{dashes}{value}")
 }
 
 /// A node, with the size and depth that it would have with its aliases expanded.
@@ -165,9 +108,10 @@ struct Builder {
 }
 
 impl Builder {
-    fn count(&mut self, nodes: usize, bytes: usize, depth: usize) -> Result<(), Error> {
+    fn count(&mut self, nodes: usize, bytes: usize, depth: usize) -> Result<(), String> {
         self.nodes += nodes;
         self.bytes += bytes;
+
         let exceeded = if self.open.len() + depth > DEPTH_MAX {
             format!("{DEPTH_MAX} levels of nesting")
         } else if self.nodes > NODES_MAX {
@@ -177,7 +121,7 @@ impl Builder {
         } else {
             return Ok(());
         };
-        Err(Error::Content(format!("the file exceeds the limit of {exceeded}")))
+        Err(format!("the file exceeds the limit of {exceeded}"))
     }
 
     fn add(&mut self, anchor: Option<String>, value: Measured) {
@@ -190,12 +134,12 @@ impl Builder {
         }
     }
 
-    fn alias(&mut self, anchor: &str) -> Result<(), Error> {
+    fn alias(&mut self, anchor: &str) -> Result<(), String> {
         let unknown = || {
-            Error::Content(format!(
+            format!(
                 "the YAML alias *{anchor} is undefined at this point: the value with the anchor \
                  &{anchor} must end before the alias is used"
-            ))
+            )
         };
         let value = self.anchors.get(anchor).ok_or_else(unknown)?.clone();
         self.count(value.nodes, value.bytes, value.depth)?;
@@ -209,9 +153,10 @@ impl Builder {
         tag: Option<&str>,
         text: String,
         is_plain: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), String> {
         let bytes = text.len();
         self.count(1, bytes, 0)?;
+
         let is_null = matches!(&text[..], "" | "~" | "null" | "Null" | "NULL");
         let node = match tag.map(|tag| tag.strip_prefix("tag:yaml.org,2002:").unwrap_or("")) {
             None if is_plain && is_null => Node::Null,
@@ -219,44 +164,43 @@ impl Builder {
             Some("null") if is_null => Node::Null,
             Some("int" | "float" | "bool" | "merge") => Node::Plain(text),
             Some("null") => {
-                return Err(Error::Content(format!(
+                return Err(format!(
                     "the value {text} has the YAML tag !!null, but is not null: remove the tag"
-                )));
+                ));
             }
             Some("binary") => {
                 let bytes =
                     base64::engine::general_purpose::STANDARD.decode(text.replace('\n', ""));
                 let text = bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok());
-                let invalid = || {
-                    Error::Content(
-                        "a value with the YAML tag !!binary is not base64-encoded text".into(),
-                    )
-                };
-                Node::Text(text.ok_or_else(invalid)?)
+                let why = "a value with the YAML tag !!binary is not base64-encoded text";
+                Node::Text(text.ok_or(why)?)
             }
             _ => Node::Text(text),
         };
+
         self.add(anchor, Measured { node: Rc::new(node), nodes: 1, bytes, depth: 0 });
         Ok(())
     }
 
-    fn open(&mut self, anchor: Option<String>, is_map: bool) -> Result<(), Error> {
+    fn open(&mut self, anchor: Option<String>, is_map: bool) -> Result<(), String> {
         self.count(1, 0, 1)?;
         self.open.push(Open { anchor, is_map, children: Vec::new() });
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), Error> {
+    fn close(&mut self) -> Result<(), String> {
         let Open { anchor, is_map, children } = self.open.pop().expect("the parser pairs events");
         let nodes = 1 + children.iter().map(|child| child.nodes).sum::<usize>();
         let bytes = children.iter().map(|child| child.bytes).sum();
         let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
+
         if children.iter().any(|child| matches!(&*child.node, Node::Plain(key) if key == "<<")) {
             // A merge key (`<<`) copies another map's entries into this map. Nested merges copy the
             // same entries repeatedly. To limit that work, count this map's contents towards the
             // size limits a second time.
             self.count(nodes, bytes, 0)?;
         }
+
         let children: Vec<Rc<Node>> = children.into_iter().map(|child| child.node).collect();
         let node = if is_map { Node::Map(map(&children)?) } else { Node::List(children) };
         self.add(anchor, Measured { node: Rc::new(node), nodes, bytes, depth });
@@ -270,27 +214,11 @@ impl Builder {
 
 /// Builds a map from alternating keys and values. As in etcd, a merge key (`<<`) overrides the keys
 /// before it. If it merges several maps, the first one takes priority.
-fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
+fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, String> {
     let mut map = BTreeMap::new();
     for [key, value] in children.as_chunks().0 {
         match &**key {
-            Node::Plain(key) if key == "<<" => {
-                let sources = match &**value {
-                    Node::List(sources) => sources,
-                    _ => std::slice::from_ref(value),
-                };
-                for source in sources.iter().rev() {
-                    match &**source {
-                        Node::Map(source) => map.extend(source.clone()),
-                        Node::Null => {}
-                        _ => {
-                            return Err(Error::Content(
-                                "the YAML merge key << needs a map or a list of maps".into(),
-                            ));
-                        }
-                    }
-                }
-            }
+            Node::Plain(key) if key == "<<" => merge(&mut map, value)?,
             Node::Plain(key) | Node::Text(key) => drop(map.insert(key.clone(), value.clone())),
             // This YAML key is a null, a list or a map, so it cannot be the name of a setting.
             // Store the entry under the key `""`, which matches no setting.
@@ -298,6 +226,22 @@ fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
         }
     }
     Ok(map)
+}
+
+fn merge(map: &mut BTreeMap<String, Rc<Node>>, value: &Rc<Node>) -> Result<(), String> {
+    let sources = match &**value {
+        Node::List(sources) => sources,
+        _ => std::slice::from_ref(value),
+    };
+
+    for source in sources.iter().rev() {
+        match &**source {
+            Node::Map(source) => map.extend(source.clone()),
+            Node::Null => {}
+            _ => return Err("the YAML merge key << needs a map or a list of maps".into()),
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -313,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_and_both_versions_of_the_syntax() {
+    fn files_are_read_as_people_save_them() {
         for text in [
             &b"\xef\xbb\xbfa: x"[..],
             b"\xff\xfea\0:\0 \0x\0",
@@ -322,13 +266,36 @@ mod tests {
             b"a: y\na: x",
             b"a: |\n  x",
             b"a: y\n<<: [{a: x}, {a: z}]",
-            b"b: &c.d x\na: *c.d",
+            b"b: &c-d x\na: *c-d",
+            b"a: 'x'#comment",
+            b"a: x\r\n\t\r\n\t# comment\r\nb: y",
+            b"b:\n-\ty\na: x",
+            b"b: [\n\ty,\n]\na: x",
+            b"{\n\t\"a\":\t\"x\"\n}",
+            b"# \x1b\ra: x",
             b"b: [!c, d]\na: x",
             b"a: x\n---\n[",
         ] {
             assert_eq!(value_of_a(text), "x", "{}", text.escape_ascii());
         }
         assert_eq!(value_of_a(b"a: |\n  x\n# end"), "x\n");
+    }
+
+    #[test]
+    fn an_error_names_its_cause() {
+        for (text, cause) in [
+            (&b"a: \xe9"[..], "not valid UTF-8"),
+            (b"\xff\xfea\0:", "not valid UTF-16LE"),
+            (b"a\0:\0 \0x\0", "NUL character"),
+            (b"a: x\nb: \x1b", "line 2: control characters"),
+            (b"a:\n\tb: x", "line 2 column 1"),
+            (b"a: \"x\\", "line 1 column"),
+            (b"a: &b.c x", "while scanning an anchor"),
+            (b"a: &b [*b]", "*b is undefined"),
+        ] {
+            let error = parse(text).expect_err(cause);
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]
