@@ -1,17 +1,17 @@
 //! The log messages for startup and shutdown: the version and settings, and the reason for exiting.
 //! The wording and field names are etcd's.
 
-use super::config::Extras;
-use super::config::{Config, InitialClusterState, joined};
+use super::config::Config;
 use super::memory_limit::Memory;
 use quorate::kv::types::etcd_version::ETCD_VERSION;
+use quorate::startup::{InitialClusterState, joined};
 use quorate_engine::types::version::QUORATE_VERSION;
 use std::time::Duration;
 
 /// Logs the version and the settings at startup. `initialized` is true if the data directory
 /// already belongs to a member, in which case the stored identity overrides the `--initial-*`
 /// flags.
-pub fn starting(config: &Config, extras: Extras, initialized: bool) {
+pub fn starting(config: &Config, apply_threads: usize, initialized: bool) {
     let members: Vec<String> = config
         .initial_cluster
         .iter()
@@ -21,6 +21,7 @@ pub fn starting(config: &Config, extras: Extras, initialized: bool) {
         InitialClusterState::New => "new",
         InitialClusterState::Existing => "existing",
     };
+
     tracing::info!(
         "quorate-version" = QUORATE_VERSION,
         "etcd-version" = ETCD_VERSION,
@@ -45,9 +46,9 @@ pub fn starting(config: &Config, extras: Extras, initialized: bool) {
         "cgroup-memory-limit" = Memory::of_this_process().limit_bytes.unwrap_or(0),
         "cache-bytes" = config.cache_bytes,
         "client-threads" = config.client_threads,
-        "apply-threads" = extras.threads.apply,
-        "leader-priority" = extras.leader_priority,
-        "learner-serves-clients" = extras.learner_serves_clients,
+        "apply-threads" = apply_threads,
+        "leader-priority" = config.leader_priority,
+        "learner-serves-clients" = config.learner_serves_clients,
         "starting an etcd server"
     );
 }
@@ -67,7 +68,8 @@ pub fn must_be_replaced(cause: &str) {
 
 /// Logs the final message. `cause` is the error, or `None` after a graceful shutdown.
 pub fn closed(config: &Config, cause: Option<&str>) {
-    let (name, dir) = (&config.name, config.data_dir.display());
+    let name = &config.name;
+    let dir = config.data_dir.display();
     match cause {
         None => tracing::info!(name, "data-dir" = %dir, "closed etcd server"),
         Some(cause) => tracing::error!(name, "data-dir" = %dir, cause, "closed etcd server"),

@@ -8,6 +8,7 @@ use super::log_budget::LogBudgets;
 use super::log_queue::{Item, LogQueue};
 use super::log_rotation::{RotatingFile, Rotation, append_to};
 use crate::common::terminal::shortened;
+use chrono::{DateTime, SecondsFormat};
 use quorate_engine::runtime::shared::lock;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Debug, Write as _};
@@ -79,15 +80,20 @@ pub fn install(options: &LogOptions) -> Result<(), String> {
     if QUEUES.get().is_some() {
         return Ok(());
     }
+
     let stderr = start_writer(Sink::Stderr, options.format, None)?;
     let mut queues = Vec::new();
     for output in options.outputs.iter().filter(|output| **output != Output::Stderr) {
         let sink = Sink::open(output, options.rotation)?;
         queues.push(start_writer(sink, options.format, Some(stderr.clone()))?);
     }
+
+    // Standard error always has a queue, for `write_error` and as the fallback. It is the last, so
+    // that events skip it unless `--log-outputs` names it.
     let selected = queues.len() + usize::from(options.outputs.contains(&Output::Stderr));
     queues.push(stderr);
     let queues = QUEUES.get_or_init(|| queues);
+
     let layer = Lines {
         level: options.level,
         format: options.format,
@@ -115,16 +121,18 @@ fn start_writer(
                     message: "dropped log lines because the log output was blocked".into(),
                     rest: format!(",\"left-out\":{count}"),
                 };
-                (
-                    Level::WARN,
-                    fields.line(format, "warn", wall_micros(), (file!(), line!())).into_bytes(),
-                )
+                let line = fields.line(format, "warn", wall_micros(), (file!(), line!()));
+                (Level::WARN, line.into_bytes())
             }
         };
-        if let (Err(_), Some(fallback)) = (sink.write(level, &line), &fallback) {
+
+        if sink.write(level, &line).is_err()
+            && let Some(fallback) = &fallback
+        {
             fallback.push(level, &line);
         }
     };
+
     LogQueue::start(write).map_err(|error| format!("cannot set up the log: {error}"))
 }
 
@@ -138,7 +146,6 @@ pub(super) fn flush() {
 }
 
 /// Writes plain text to standard error after the queued lines, waiting a limited time for it.
-#[doc(hidden)]
 pub fn write_error(text: &str) {
     let text = &String::from_iter(text.split_inclusive('\n').map(shortened));
     let Some(stderr) = QUEUES.get().and_then(|queues| queues.last()) else {
@@ -153,10 +160,10 @@ pub fn write_error(text: &str) {
 
 /// Replaces the default panic hook, which would hang on a blocked standard error and so keep a
 /// broken member from exiting.
-#[doc(hidden)]
 pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let (thread, trace) = (std::thread::current(), Backtrace::capture());
+        let thread = std::thread::current();
+        let trace = Backtrace::capture();
         let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
         if trace.status() == BacktraceStatus::Captured {
             text += &trace.to_string();
@@ -239,6 +246,7 @@ fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
         Level::INFO => 6,
         Level::DEBUG | Level::TRACE => 7,
     };
+
     let mut entry =
         format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=quorate\nMESSAGE=").into_bytes();
     entry.extend_from_slice(line);
@@ -247,7 +255,7 @@ fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
 
 /// A `tracing` layer that formats events as lines. The clock and the writer are parameters, so that
 /// tests can replace them.
-pub struct Lines<C, W> {
+struct Lines<C, W> {
     level: LevelFilter,
     format: Format,
     /// Returns the wall-clock time in microseconds since the Unix epoch.
@@ -266,11 +274,14 @@ where
     /// trigger those libraries' warnings at will, and the warnings do not help an operator.
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         let is_ours = metadata.target().starts_with("quorate") || self.level >= LevelFilter::DEBUG;
-        *metadata.level() <= if is_ours { self.level } else { LevelFilter::ERROR }
+        let level = if is_ours { self.level } else { LevelFilter::ERROR };
+        *metadata.level() <= level
     }
+
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(self.level)
     }
+
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
         let level = match *metadata.level() {
@@ -280,15 +291,19 @@ where
             Level::INFO => "info",
             Level::DEBUG | Level::TRACE => "debug",
         };
+
         let caller = (metadata.file().unwrap_or("?"), metadata.line().unwrap_or(0));
         let now = (self.wall)();
         let Some(left_out) = lock(&self.budgets).of(caller).admit(now) else { return };
+
         let mut fields = Fields::default();
         event.record(&mut fields);
         if left_out > 0 {
             fields.rest += &format!(",\"sampled-out\":{left_out}");
         }
+
         let line = fields.line(self.format, level, now, caller);
+        // At the level `debug`, no budget is spent, so no line is left out.
         if self.level < LevelFilter::DEBUG {
             lock(&self.budgets).of(caller).spend(line.len());
         }
@@ -309,6 +324,7 @@ impl Fields {
         // directory.
         let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
         let time = timestamp(micros);
+
         match format {
             Format::Json => {
                 let mut line = format!(
@@ -325,11 +341,13 @@ impl Fields {
             }
         }
     }
+
     fn name(&mut self, field: &Field) {
         self.rest.push(',');
         put_string(&mut self.rest, field.name());
         self.rest.push(':');
     }
+
     fn plain(&mut self, field: &Field, value: impl std::fmt::Display) {
         self.name(field);
         write!(self.rest, "{value}").expect("writing to a String cannot fail");
@@ -378,31 +396,8 @@ fn put_string(out: &mut String, text: &str) {
 
 /// Formats microseconds since the Unix epoch as an RFC 3339 time in UTC.
 fn timestamp(micros: u64) -> String {
-    let seconds = micros / 1_000_000;
-    let (year, month, day) = civil_date(seconds / 86_400);
-    let of_day = seconds % 86_400;
-    format!(
-        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:06}Z",
-        of_day / 3600,
-        of_day / 60 % 60,
-        of_day % 60,
-        micros % 1_000_000
-    )
-}
-
-/// Converts days since 1970-01-01 to year, month and day. The algorithm uses years that begin in
-/// March, so that the leap day comes last, and identical eras of 400 years (146,097 days).
-fn civil_date(days: u64) -> (u64, u64, u64) {
-    // There are 719,468 days between 0000-03-01 and 1970-01-01.
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let of_era = days % 146_097;
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let march_month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * march_month + 2) / 5 + 1;
-    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+    let time = DateTime::from_timestamp_micros(micros as i64).unwrap_or_default();
+    time.to_rfc3339_opts(SecondsFormat::Micros, true)
 }
 
 #[cfg(test)]
@@ -483,19 +478,9 @@ mod tests {
     }
 
     #[test]
-    fn dates() {
-        let day = 86_400_000_000;
-        for (days, date) in [
-            (0, "1970-01-01"),
-            (59, "1970-03-01"),
-            (789, "1972-02-29"),
-            (11_016, "2000-02-29"),
-            (20_454, "2026-01-01"),
-            (47_540, "2100-02-28"),
-            (47_541, "2100-03-01"),
-        ] {
-            assert!(timestamp(days * day).starts_with(date), "{days}: {}", timestamp(days * day));
-        }
+    fn a_timestamp_always_has_six_decimals() {
+        assert_eq!(timestamp(0), "1970-01-01T00:00:00.000000Z");
+        assert_eq!(timestamp(951_782_400_500_000), "2000-02-29T00:00:00.500000Z");
     }
 
     #[test]

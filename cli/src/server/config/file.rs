@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 use std::rc::Rc;
-use yaml_rust2::Yaml;
 
 /// Maximum number of unknown keys that the warning lists. Each is cut to `UNKNOWN_CHARS_MAX`
 /// characters.
@@ -85,15 +84,18 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
 /// Reads the settings from the configuration file at `path`. They replace the command-line settings
 /// in `flags`; only the errors and warnings in `flags` are kept.
 pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
+    // One byte beyond the limit is enough for the parser to refuse a file that is too large.
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
+
     let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(bytes));
     let mut raw_flags = parsed.unwrap_or_else(|why| {
         let mut nothing = RawFlags::default();
         nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
+
     raw_flags.check_support();
     raw_flags.check_replaced_restrictions(&flags);
     raw_flags.problems.splice(0..0, flags.problems);
@@ -110,6 +112,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
         Node::Map(settings) => settings,
         _ => return Err("the file must be a YAML mapping of \"flag: value\" entries".to_string()),
     };
+
     let mut unknown = Vec::new();
     for (key, value) in settings {
         let key = key.to_lowercase();
@@ -126,19 +129,11 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
             )),
         }
     }
+
     if !unknown.is_empty() {
-        let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match closest_flag(path) {
-            Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
-            _ => path.clone(),
-        });
-        let mut named: Vec<String> = named.collect();
-        if unknown.len() > named.len() {
-            named.push(format!("and {} more", unknown.len() - named.len()));
-        }
-        raw_flags
-            .warnings
-            .push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
+        raw_flags.warnings.push(unknown_keys_warning(&unknown));
     }
+
     // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. A
     // configuration file has no such requirement, so fill in the default of
     // `--advertise-client-urls`.
@@ -151,6 +146,19 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     Ok(raw_flags)
 }
 
+fn unknown_keys_warning(unknown: &[String]) -> String {
+    let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match closest_flag(path) {
+        Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
+        _ => path.clone(),
+    });
+    let mut named: Vec<String> = named.collect();
+    if unknown.len() > named.len() {
+        named.push(format!("and {} more", unknown.len() - named.len()));
+    }
+
+    format!("unrecognized keys in --config-file: {}", named.join(", "))
+}
+
 /// Sets the flags for the keys in `settings`. `map` is the entry of `MAPS` that says which flag
 /// each key sets. `settings` may be nested inside that map: `within` is then the path of keys that
 /// leads to it, such as `a.b.`, and is otherwise empty.
@@ -161,16 +169,19 @@ fn set_nested(
     settings: &Settings,
     unknown: &mut Vec<String>,
 ) {
+    let (map_name, entries) = map;
     for (key, value) in settings {
         let key = format!("{within}{}", key.to_lowercase());
         let deeper = format!("{key}.");
         match &**value {
-            Node::Map(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
+            Node::Map(settings) if entries.iter().any(|(name, _)| name.starts_with(&deeper)) => {
                 set_nested(raw_flags, map, &deeper, settings, unknown);
             }
             value => {
-                let flag = map.1.iter().find(|(name, _)| *name == key).map_or("", |(_, flag)| flag);
-                set(raw_flags, flag, &format!("{}.{key}", map.0), value, unknown);
+                // No flag has the empty name, so `set` reports such a key as unknown.
+                let entry = entries.iter().find(|(name, _)| *name == key);
+                let flag = entry.map_or("", |(_, flag)| flag);
+                set(raw_flags, flag, &format!("{map_name}.{key}"), value, unknown);
             }
         }
     }
@@ -190,6 +201,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         }
         return;
     };
+
     let text = match value {
         Node::Null => return,
         Node::List(parts) => {
@@ -222,6 +234,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         }
         value => string(value),
     };
+
     match (flag.name, text.as_deref()) {
         (_, None) => {
             raw_flags.problems.push(format!("{path} must be a string, a number or a list of them"));
@@ -231,7 +244,7 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         // replacing an empty token with the default would change the cluster and member IDs, which
         // are derived from the token.
         (name, Some("")) if name != "initial-cluster-token" => {}
-        (name, Some(text)) => drop(raw_flags.set(name, text.to_string())),
+        (name, Some(text)) => raw_flags.set(name, text.to_string()),
     }
 }
 
@@ -240,13 +253,24 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
 fn string(value: &Node) -> Option<String> {
     match value {
         Node::Text(text) => Some(text.clone()),
-        Node::Plain(text) => Some(match Yaml::from_str(text) {
-            Yaml::Integer(number) => number.to_string(),
-            Yaml::Boolean(truth) => truth.to_string(),
-            _ => text.clone(),
-        }),
+        Node::Plain(text) => Some(canonical(text)),
         _ => None,
     }
+}
+
+/// Writes an unquoted integer in decimal, and a boolean in lower case. The result must never change:
+/// the default data directory and the cluster ID are derived from such strings.
+fn canonical(text: &str) -> String {
+    if matches!(text, "True" | "TRUE" | "False" | "FALSE") {
+        return text.to_lowercase();
+    }
+
+    let number = match text.split_at_checked(2) {
+        Some(("0x", digits)) => i64::from_str_radix(digits, 16),
+        Some(("0o", digits)) => i64::from_str_radix(digits, 8),
+        _ => text.parse(),
+    };
+    number.map_or_else(|_| text.to_string(), |number| number.to_string())
 }
 
 #[cfg(test)]
@@ -337,6 +361,12 @@ discovery-config:
             ("snapshot-count: 010", "snapshot-count", "8"),
             ("snapshot-count: '010'", "snapshot-count", "10"),
             ("grpc-keepalive-timeout: 2e9", "grpc-keepalive-timeout", "2000000000ns"),
+            ("name: 0x10", "name", "16"),
+            ("name: 0o10", "name", "8"),
+            ("name: +010", "name", "10"),
+            ("name: 1.50", "name", "1.50"),
+            ("name: TRUE", "name", "true"),
+            ("name: '0x10'", "name", "0x10"),
             ("pre-vote: n", "pre-vote", "false"),
             ("x: &x {name: a}\n<<: *x", "name", "a"),
             ("ClientTLSInfo: {CRLFile: c}", "client-crl-file", "c"),

@@ -3,42 +3,34 @@
 
 pub(crate) mod auth_token;
 pub(crate) mod discovery;
-mod extras;
-pub(crate) mod file;
+mod feature_gates;
+pub mod file;
 pub(crate) mod flag_reader;
-pub(crate) mod flag_table;
+pub mod flag_table;
 pub mod flags;
 pub(crate) mod tls;
 pub(crate) mod version;
 pub(crate) mod yaml;
 
-// These re-exports exist only for the fuzz target `server_config`.
-#[cfg(feature = "inside")]
-pub use {file::parse as parse_file, flag_table::flags as all_flags};
-
-#[doc(hidden)]
-pub use extras::Extras;
-
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
-use super::memory_limit::Memory;
+use super::memory_limit::{self, Memory};
 use crate::common::go_duration::nanos_or_zero;
 use crate::common::go_quote::escape_controls;
 use auth_token::TokenOptions;
 use discovery::Discovery;
 use flag_reader::{FlagReader, parse_url};
-use flags::{RawFlags, parse_bool};
+use flags::RawFlags;
 use quorate::api::monitoring::traces::TraceOptions;
 use quorate::api::routing::naming;
 use quorate::kv::compactor::Retention;
 use quorate::kv::types::keyspace::is_keyspace_name;
 use quorate::kv::types::limits::QUOTA_BYTES_DEFAULT;
-pub(crate) use quorate::startup::joined;
-use quorate::startup::{ClusterOptions, Location, Names};
-pub use quorate::startup::{InitialClusterState, InitialMember};
+use quorate::startup::{ClusterOptions, InitialClusterState, InitialMember, Location, Names};
 use quorate_engine::tls::TlsOptions;
+use quorate_engine::types::limits::{APPLY_THREADS_MAX, LEADER_PRIORITY_MAX};
 use quorate_engine::types::url::Url;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// etcd's maximum election timeout. With a longer timeout, a dead leader goes unnoticed for too
@@ -101,10 +93,14 @@ pub struct Config {
     pub heartbeat_ms: u64,
     pub election_ms: u64,
     pub pre_vote: bool,
+    /// Leadership moves to the available voters with the highest priority.
+    pub leader_priority: u8,
     pub snapshot_count: u64,
     /// Number of applied Raft entries that are kept so that lagging followers can catch up.
     pub catchup_entries: u64,
     pub learners_max: usize,
+    /// Whether a learner serves all requests, instead of only serializable reads.
+    pub learner_serves_clients: bool,
     pub lost_ms: u64,
     pub hold_cluster_version: bool,
     pub finalize_upgrade_after_ms: u64,
@@ -129,7 +125,6 @@ pub struct Config {
     pub concurrent_streams_max: u32,
     pub keepalive: Keepalive,
     pub reuse_port: bool,
-    pub reuse_address: bool,
     /// Whether the JSON gateway is enabled.
     pub grpc_gateway: bool,
     pub console: bool,
@@ -149,6 +144,8 @@ pub struct Config {
     pub lease_checkpoints: bool,
     /// Number of threads that serve clients; at least 1.
     pub client_threads: usize,
+    /// Number of threads that apply log entries; with 0, the engine derives it from the cores.
+    pub apply_threads: usize,
 
     pub log: LogOptions,
     /// A warning is logged if applying a request takes longer than this many milliseconds.
@@ -159,15 +156,18 @@ pub struct Config {
     pub traces: Option<TraceOptions>,
 }
 
+/// Holds no setting. It remains only while `server_settings` returns it.
+pub struct Extras;
+
+impl Extras {
+    pub(crate) fn of(_: &RawFlags) -> Extras {
+        Extras
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
-
-impl ConfigError {
-    pub fn new(text: String) -> ConfigError {
-        ConfigError(text)
-    }
-}
 
 fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError(text.into()))
@@ -178,13 +178,10 @@ impl Config {
     pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
-        Extras::read(&mut reader);
         warnings.append(&mut reader.warnings);
+
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
-        match lines.is_empty() {
-            true => Ok(config),
-            false => invalid(lines.join("\n")),
-        }
+        if lines.is_empty() { Ok(config) } else { invalid(lines.join("\n")) }
     }
 
     fn read(flags: &mut FlagReader<'_>) -> Config {
@@ -192,10 +189,12 @@ impl Config {
         if name.is_empty() || name.contains(['=', ',']) {
             flags.add_error("--name must not be empty and must not contain '=' or ','");
         }
+
         let listen_peer_urls = flags.listen_urls("listen-peer-urls");
         let listen_client_urls = flags.listen_urls("listen-client-urls");
         let listen_client_http_urls = flags.listen_urls("listen-client-http-urls");
         let listen_metrics_urls = flags.listen_urls("listen-metrics-urls");
+
         let advertise_peer_urls = flags.advertised_urls("initial-advertise-peer-urls");
         let advertise_client_urls = flags.advertised_urls("advertise-client-urls");
         let given = |name| flags.raw_flags.given(name).is_some();
@@ -205,6 +204,7 @@ impl Config {
                  set it to the URLs at which clients can reach this member",
             );
         }
+
         let client_tls = tls::client_tls_options(flags);
         let peer_tls = tls::peer_tls_options(flags);
         tls::check_urls(
@@ -213,70 +213,26 @@ impl Config {
             &listen_metrics_urls,
             (&peer_tls, &listen_peer_urls),
         );
-        let this_member =
-            InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
-        let discovery = Discovery::read(flags);
+
         let data_dir = flags.path("data-dir");
         let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
         let data_dir = data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.quorate")));
-        let initial_cluster = match flags.raw_flags.given("initial-cluster") {
-            None => vec![this_member],
-            Some("") if discovery.is_some() => vec![this_member],
-            Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
-            Some(text) => parse_cluster(text).unwrap_or_else(|error| {
-                // Like etcd, treat an invalid `--initial-cluster` as an error only if the member
-                // has no data yet. A member with data does not use the flag, so it gets a warning.
-                let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
-                match dirs.any(|dir| dir.join("member/snap/db").exists()) {
-                    true => flags.warnings.push(format!(
-                        "{error} (starting anyway: the member already has data, so \
-                         --initial-cluster is not used)"
-                    )),
-                    false => flags.add_error(error.0),
-                }
-                Vec::new()
-            }),
-        };
 
-        let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
-        let election_ms: u64 = flags.number("election-timeout", 1);
-        if election_ms < heartbeat_ms.saturating_mul(5) {
-            flags.add_error(format!(
-                "--election-timeout[{election_ms}ms] should be at least as 5 times as \
-                 --heartbeat-interval[{heartbeat_ms}ms]"
-            ));
-        }
-        if election_ms > ELECTION_MS_MAX {
-            flags.add_error(format!(
-                "--election-timeout[{election_ms}ms] is too long, and should be set less than \
-                 {ELECTION_MS_MAX}ms"
-            ));
-        }
-
-        let request_bytes_max = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
-        if request_bytes_max > REQUEST_BYTES_RECOMMENDED_MAX {
-            flags.warnings.push(format!(
-                "--max-request-bytes={request_bytes_max} exceeds the recommended maximum of \
-                 {REQUEST_BYTES_RECOMMENDED_MAX} bytes"
-            ));
-        }
-        let quota_bytes = match flags.number("quota-backend-bytes", i64::MIN) {
-            0 => Some(QUOTA_BYTES_DEFAULT),
-            bytes => u64::try_from(bytes).ok(),
+        let discovery = Discovery::read(flags);
+        let this_member =
+            InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
+        let has_data = || {
+            let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
+            dirs.any(|dir| dir.join("member/snap/db").exists())
         };
-        if quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_RECOMMENDED_MAX) {
-            flags.warnings.push(format!(
-                "--quota-backend-bytes exceeds the recommended maximum of \
-                 {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
-            ));
-        }
-        let gates = gates(flags);
-        let on = |name: &str| gates.contains(name);
-        // Validate the intervals of etcd's periodic corruption checks, but discard them. Quorate
-        // does not need them, because it compares replicas continuously.
-        flags.duration_ms("corrupt-check-time");
-        flags.duration_ms_at_least("compact-hash-check-time", "1ns");
-        flags.duration_ms("grpc-keepalive-min-time");
+        let initial_cluster = initial_cluster(flags, this_member, discovery.is_some(), has_data);
+
+        let (heartbeat_ms, election_ms) = raft_timing(flags);
+        let request_bytes_max = request_bytes_max(flags);
+        let quota_bytes = quota_bytes(flags);
+        let gates = feature_gates::enabled(flags);
+        check_unused_flags(flags);
+
         let validity = flags.raw_flags.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
         if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
@@ -284,6 +240,7 @@ impl Config {
                 "--self-signed-cert-validity=0 is too small: it must be at least 1 year",
             );
         }
+
         Config {
             data_dir,
             fallback_data_dir,
@@ -331,91 +288,39 @@ impl Config {
                 .saturating_mul(1 << 20),
             unsafe_no_fsync: flags.switch("unsafe-no-fsync"),
             memory_lock: flags.switch("memory-mlock"),
-            initial_corrupt_check: on("InitialCorruptCheck"),
+            initial_corrupt_check: gates.contains("InitialCorruptCheck"),
             request_bytes_max,
             txn_ops_max: flags.number("max-txn-ops", 0),
             concurrent_streams_max: flags.number("max-concurrent-streams", 1),
-            keepalive: {
-                let interval_ms = flags.duration_ms("grpc-keepalive-interval");
-                let timeout_ms = flags.duration_ms("grpc-keepalive-timeout");
-                // An interval or a timeout of 0 disables pings.
-                Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
-            },
+            keepalive: keepalive(flags),
             reuse_port: flags.switch("socket-reuse-port"),
-            reuse_address: flags.switch("socket-reuse-address"),
             grpc_gateway: flags.switch("enable-grpc-gateway"),
             console: flags.switch("enable-console"),
             cors: flags.list("cors"),
             host_whitelist: flags.list("host-whitelist"),
-            keyspace_domain: {
-                let domain = flags.raw_flags.value("keyspace-domain");
-                let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
-                flags.or_fallback(
-                    domain.map_err(|error| format!("--keyspace-domain: {error}")),
-                    None,
-                )
-            },
-            listen_keyspace_urls: {
-                let urls = flags.list("listen-keyspace-urls").into_iter().map(|text| {
-                    let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
-                    match is_keyspace_name(name) {
-                        true => Ok((name.to_string(), Url::parse(url)?)),
-                        false => Err(format!("{name:?} is not a valid keyspace name")),
-                    }
-                });
-                let urls: Result<_, String> = urls.collect();
-                let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
-                flags.or_fallback(urls, Vec::new())
-            },
+            keyspace_domain: keyspace_domain(flags),
+            listen_keyspace_urls: keyspace_urls(flags),
             auth_token: {
                 let token = TokenOptions::parse(flags.raw_flags.value("auth-token"));
                 flags.or_fallback(token, TokenOptions::Simple)
             },
             auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
-            progress_interval_ms: match flags.duration_ms("watch-progress-notify-interval") {
-                ms @ PROGRESS_INTERVAL_MIN_MS.. => ms,
-                ms => {
-                    flags.warnings.push(format!(
-                        "--watch-progress-notify-interval={ms}ms is below the minimum, so \
-                         {PROGRESS_INTERVAL_MIN_MS}ms is used instead"
-                    ));
-                    PROGRESS_INTERVAL_MIN_MS
-                }
-            },
-            lease_checkpoints: on("LeaseCheckpoint"),
-            bcrypt_cost: match flags.number("bcrypt-cost", i128::MIN) {
-                cost @ 4..=31 => cost as u32,
-                cost => {
-                    let warning = format!(
-                        "--bcrypt-cost={cost} is outside the range 4 to 31; using 10 instead"
-                    );
-                    flags.warnings.push(warning);
-                    10
-                }
-            },
+            progress_interval_ms: progress_interval_ms(flags),
+            lease_checkpoints: gates.contains("LeaseCheckpoint"),
+            bcrypt_cost: bcrypt_cost(flags),
             client_threads: match flags.number("client-threads", 0) {
-                0 => {
-                    let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-                    Memory::of_this_process().usable_cores(cores)
-                }
-                n => n,
+                0 => memory_limit::usable_cores(),
+                count => count,
             },
             log: log_options(flags),
             warning_apply_ms: flags.duration_ms("warning-apply-duration"),
             warning_request_ms: flags.duration_ms("warning-unary-request-duration"),
             traces: traces(flags),
-            metrics_extensive: match flags.raw_flags.value("metrics") {
-                "basic" => false,
-                "extensive" => true,
-                other => {
-                    let warning = format!(
-                        "--metrics={other} is invalid (expected basic or extensive); using \
-                            basic instead"
-                    );
-                    flags.warnings.push(warning);
-                    false
-                }
-            },
+            metrics_extensive: has_extensive_metrics(flags),
+            apply_threads: flags.number_at_most("apply-threads", APPLY_THREADS_MAX),
+            leader_priority: flags.number_at_most("leader-priority", LEADER_PRIORITY_MAX.into())
+                as u8,
+            learner_serves_clients: flags.switch("learner-serves-clients"),
         }
     }
 
@@ -440,21 +345,159 @@ impl Config {
         }
     }
 
-    /// Returns this member's entry in `--initial-cluster`.
-    pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
-        let cluster = self.cluster();
-        let own = cluster.own_entry().map_err(ConfigError)?;
-        Ok(self
-            .initial_cluster
-            .iter()
-            .find(|entry| *entry == own)
-            .expect("`cluster` was built from `initial_cluster`"))
-    }
-
     /// Checks that the configuration allows a member without data to bootstrap a cluster.
     pub fn check_bootstrap(&self, names: &Names) -> Result<(), ConfigError> {
         self.cluster().check_bootstrap(names).map_err(ConfigError)
     }
+}
+
+fn initial_cluster(
+    flags: &mut FlagReader<'_>,
+    this_member: InitialMember,
+    uses_discovery: bool,
+    has_data: impl FnOnce() -> bool,
+) -> Vec<InitialMember> {
+    let parsed = match flags.raw_flags.given("initial-cluster") {
+        None => Ok(vec![this_member]),
+        Some("") if uses_discovery => Ok(vec![this_member]),
+        Some(INITIAL_CLUSTER_DEFAULT) if this_member.name != "default" => Ok(vec![this_member]),
+        Some(text) => parse_cluster(text),
+    };
+
+    // Like etcd, treat an invalid `--initial-cluster` as an error only if the member has no data
+    // yet. A member with data does not use the flag, so it gets a warning.
+    parsed.unwrap_or_else(|error| {
+        if has_data() {
+            flags.warnings.push(format!(
+                "{error} (starting anyway: the member already has data, so --initial-cluster is \
+                 not used)"
+            ));
+        } else {
+            flags.add_error(error.0);
+        }
+        Vec::new()
+    })
+}
+
+/// Returns the heartbeat interval and the election timeout, in milliseconds.
+fn raft_timing(flags: &mut FlagReader<'_>) -> (u64, u64) {
+    let heartbeat_ms: u64 = flags.number("heartbeat-interval", 1);
+    let election_ms: u64 = flags.number("election-timeout", 1);
+
+    if election_ms < heartbeat_ms.saturating_mul(5) {
+        flags.add_error(format!(
+            "--election-timeout[{election_ms}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat_ms}ms]"
+        ));
+    }
+    if election_ms > ELECTION_MS_MAX {
+        flags.add_error(format!(
+            "--election-timeout[{election_ms}ms] is too long, and should be set less than \
+             {ELECTION_MS_MAX}ms"
+        ));
+    }
+    (heartbeat_ms, election_ms)
+}
+
+fn request_bytes_max(flags: &mut FlagReader<'_>) -> usize {
+    let bytes = flags.number("max-request-bytes", 1).min(REQUEST_BYTES_MAX);
+    if bytes > REQUEST_BYTES_RECOMMENDED_MAX {
+        flags.warnings.push(format!(
+            "--max-request-bytes={bytes} exceeds the recommended maximum of \
+             {REQUEST_BYTES_RECOMMENDED_MAX} bytes"
+        ));
+    }
+    bytes
+}
+
+/// Returns `None` for a negative value, which disables the quota.
+fn quota_bytes(flags: &mut FlagReader<'_>) -> Option<u64> {
+    let bytes = match flags.number("quota-backend-bytes", i64::MIN) {
+        0 => QUOTA_BYTES_DEFAULT,
+        bytes => u64::try_from(bytes).ok()?,
+    };
+    if bytes > QUOTA_BYTES_RECOMMENDED_MAX {
+        flags.warnings.push(format!(
+            "--quota-backend-bytes exceeds the recommended maximum of \
+             {QUOTA_BYTES_RECOMMENDED_MAX} bytes"
+        ));
+    }
+    Some(bytes)
+}
+
+/// Reports malformed values of flags that Quorate does not use, as etcd would.
+fn check_unused_flags(flags: &mut FlagReader<'_>) {
+    // Quorate needs no periodic corruption checks, because it compares replicas continuously.
+    flags.duration_ms("corrupt-check-time");
+    flags.duration_ms_at_least("compact-hash-check-time", "1ns");
+
+    flags.duration_ms("grpc-keepalive-min-time");
+    flags.switch("socket-reuse-address");
+}
+
+fn keepalive(flags: &mut FlagReader<'_>) -> Keepalive {
+    let interval_ms = flags.duration_ms("grpc-keepalive-interval");
+    let timeout_ms = flags.duration_ms("grpc-keepalive-timeout");
+
+    // An interval or a timeout of 0 disables pings.
+    Keepalive { interval_ms: if timeout_ms == 0 { 0 } else { interval_ms }, timeout_ms }
+}
+
+fn keyspace_domain(flags: &mut FlagReader<'_>) -> Option<String> {
+    let text = flags.raw_flags.value("keyspace-domain");
+    if text.is_empty() {
+        return None;
+    }
+
+    let domain = naming::domain(text).map_err(|error| format!("--keyspace-domain: {error}"));
+    flags.or_fallback(domain.map(Some), None)
+}
+
+fn keyspace_urls(flags: &mut FlagReader<'_>) -> Vec<(String, Url)> {
+    let parse = |text: &String| {
+        let (name, url) = text.split_once('=').ok_or("expected NAME=URL")?;
+        if !is_keyspace_name(name) {
+            return Err(format!("{name:?} is not a valid keyspace name"));
+        }
+        Ok((name.to_string(), Url::parse(url)?))
+    };
+
+    let urls: Result<_, String> = flags.list("listen-keyspace-urls").iter().map(parse).collect();
+    let urls = urls.map_err(|error| format!("--listen-keyspace-urls: {error}"));
+    flags.or_fallback(urls, Vec::new())
+}
+
+fn progress_interval_ms(flags: &mut FlagReader<'_>) -> u64 {
+    let ms = flags.duration_ms("watch-progress-notify-interval");
+    if ms < PROGRESS_INTERVAL_MIN_MS {
+        flags.warnings.push(format!(
+            "--watch-progress-notify-interval={ms}ms is below the minimum, so \
+             {PROGRESS_INTERVAL_MIN_MS}ms is used instead"
+        ));
+    }
+    ms.max(PROGRESS_INTERVAL_MIN_MS)
+}
+
+fn bcrypt_cost(flags: &mut FlagReader<'_>) -> u32 {
+    match flags.number("bcrypt-cost", i128::MIN) {
+        cost @ 4..=31 => cost as u32,
+        cost => {
+            let warning =
+                format!("--bcrypt-cost={cost} is outside the range 4 to 31; using 10 instead");
+            flags.warnings.push(warning);
+            10
+        }
+    }
+}
+
+fn has_extensive_metrics(flags: &mut FlagReader<'_>) -> bool {
+    let text = flags.raw_flags.value("metrics");
+    if !matches!(text, "basic" | "extensive") {
+        flags.warnings.push(format!(
+            "--metrics={text} is invalid (expected basic or extensive); using basic instead"
+        ));
+    }
+    text == "extensive"
 }
 
 fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
@@ -465,14 +508,17 @@ fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
         ));
         tracing::level_filters::LevelFilter::INFO
     });
+
     let format = match flags.raw_flags.value("log-format") {
         "" => Format::Json,
         _ => flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]),
     };
-    if flags.raw_flags.value("logger") != "zap" {
-        let logger = flags.raw_flags.value("logger");
+
+    let logger = flags.raw_flags.value("logger");
+    if logger != "zap" {
         flags.add_error(format!("--logger={logger} is not supported: expected zap"));
     }
+
     let mut outputs = Vec::new();
     for name in flags.list("log-outputs") {
         let output = match name.as_str() {
@@ -485,31 +531,38 @@ fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
             outputs.push(output);
         }
     }
-    let rotation = flags.switch("enable-log-rotation").then(|| {
-        let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
-        if files != 1 {
-            flags.add_error(
-                "--log-outputs requires a single file path when --enable-log-rotation is set",
-            );
-        }
-        let text = flags.raw_flags.value("log-rotation-config-json");
-        match Rotation::parse(text) {
-            Ok((rotation, ignored)) => {
-                if !ignored.is_empty() {
-                    let ignored = ignored.join(", ");
-                    let warning =
-                        format!("--log-rotation-config-json: {ignored}: no effect in quorate");
-                    flags.warnings.push(warning);
-                }
-                Some(rotation)
+
+    let rotation = log_rotation(flags, &outputs);
+    LogOptions { level, format, outputs, rotation }
+}
+
+fn log_rotation(flags: &mut FlagReader<'_>, outputs: &[Output]) -> Option<Rotation> {
+    if !flags.switch("enable-log-rotation") {
+        return None;
+    }
+
+    let files = outputs.iter().filter(|output| matches!(output, Output::File(_))).count();
+    if files != 1 {
+        flags.add_error(
+            "--log-outputs requires a single file path when --enable-log-rotation is set",
+        );
+    }
+
+    match Rotation::parse(flags.raw_flags.value("log-rotation-config-json")) {
+        Ok((rotation, ignored)) => {
+            if !ignored.is_empty() {
+                let ignored = ignored.join(", ");
+                let warning =
+                    format!("--log-rotation-config-json: {ignored}: no effect in quorate");
+                flags.warnings.push(warning);
             }
-            Err(why) => {
-                flags.add_error(format!("--log-rotation-config-json: {why}"));
-                None
-            }
+            Some(rotation)
         }
-    });
-    LogOptions { level, format, outputs, rotation: rotation.flatten() }
+        Err(why) => {
+            flags.add_error(format!("--log-rotation-config-json: {why}"));
+            None
+        }
+    }
 }
 
 fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
@@ -517,13 +570,12 @@ fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
     if !flags.switch("enable-distributed-tracing") {
         return None;
     }
+
     let per_million = rate.try_into().ok().filter(|rate| *rate <= 1_000_000);
-    let per_million = flags.or_fallback(
-        per_million.ok_or(format!(
-            "--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000"
-        )),
-        0,
-    );
+    let why =
+        format!("--distributed-tracing-sampling-rate={rate} is outside the range 0 to 1000000");
+    let per_million = flags.or_fallback(per_million.ok_or(why), 0);
+
     Some(TraceOptions {
         address: flags.text("distributed-tracing-address"),
         service_name: flags.text("distributed-tracing-service-name"),
@@ -557,6 +609,7 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
                 ));
                 Some(count)
             });
+
             let count = count.and_then(|count| count.try_into().ok());
             let why = format!("--auto-compaction-retention={text} is not a number of revisions");
             let count = flags.or_fallback(count.ok_or(why), 0);
@@ -571,74 +624,6 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
     }
 }
 
-/// The feature gates of etcd 3.6 and 3.7, each with the etcd 3.5 flag that it replaced, if any.
-const GATES: [(&str, Option<&str>); 9] = [
-    ("CompactHashCheck", Some("experimental-compact-hash-check-enabled")),
-    ("FastLeaseKeepAlive", None),
-    ("InitialCorruptCheck", Some("experimental-initial-corrupt-check")),
-    ("LeaseCheckpoint", Some("experimental-enable-lease-checkpoint")),
-    ("LeaseCheckpointPersist", Some("experimental-enable-lease-checkpoint-persist")),
-    ("PriorityRequest", None),
-    ("SetMemberLocalAddr", None),
-    ("StopGRPCServiceOnDefrag", Some("experimental-stop-grpc-service-on-defrag")),
-    ("TxnModeWriteWithSharedBuffer", Some("experimental-txn-mode-write-with-shared-buffer")),
-];
-/// The feature gates that turn a feature of Quorate on or off. The other gates have no effect.
-const IMPLEMENTED_GATES: [&str; 2] = ["InitialCorruptCheck", "LeaseCheckpoint"];
-/// The feature gates whose features cannot be turned off in Quorate.
-const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"];
-
-/// Returns the feature gates that the flags enable.
-fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
-    let mut enabled = BTreeSet::new();
-    for (gate, switch) in GATES {
-        if switch
-            .is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
-        {
-            enabled.insert(gate);
-        }
-    }
-    let mut ignored = Vec::new();
-    for part in flags.list("feature-gates") {
-        let Some((name, Some(on))) =
-            part.split_once('=').map(|(name, on)| (name.trim(), parse_bool(on.trim())))
-        else {
-            flags.add_error(format!(
-                "--feature-gates: {part} is invalid: expected name=true or \
-                name=false"
-            ));
-            continue;
-        };
-        let all = name == "AllAlpha" || name == "AllBeta";
-        let Some((gate, _)) = GATES.iter().find(|(gate, _)| *gate == name) else {
-            if !all {
-                flags.add_error(format!("--feature-gates: unrecognized feature gate: {name}"));
-            } else if on {
-                ignored.push(part);
-            }
-            continue;
-        };
-        let is_always_on = ALWAYS_ON_GATES.contains(gate);
-        if is_always_on {
-            ignored.push(format!("{gate} (this feature is always on)"));
-        }
-        if !on {
-            enabled.remove(gate);
-            continue;
-        }
-        enabled.insert(gate);
-        if !is_always_on && !IMPLEMENTED_GATES.contains(gate) {
-            ignored.push(part);
-        }
-    }
-    if !ignored.is_empty() {
-        flags
-            .warnings
-            .push(format!("these feature gates have no effect in quorate: {}", ignored.join(", ")));
-    }
-    enabled
-}
-
 /// Parses `name=url,name=url`. A name that is repeated gets several URLs.
 pub(crate) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigError> {
     let mut members: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
@@ -646,21 +631,20 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| !name.is_empty()) else {
             return invalid(format!("--initial-cluster: \"{part}\" is not name=URL"));
         };
-        let urls = url.split(',').map(parse_url).collect::<Result<Vec<Url>, String>>();
-        for url in urls.map_err(|why| ConfigError(format!("--initial-cluster: {why}")))? {
-            if let Some(other) = members.iter().find(|(_, urls)| urls.contains(&url)) {
-                return invalid(format!(
-                    "--initial-cluster: {url} is given for both {} and {name}: each member needs \
-                     its own URL",
-                    other.0
-                ));
-            }
-            members.entry(name).or_default().push(url);
+        let url = parse_url(url).map_err(|why| ConfigError(format!("--initial-cluster: {why}")))?;
+
+        if let Some((other, _)) = members.iter().find(|(_, urls)| urls.contains(&url)) {
+            return invalid(format!(
+                "--initial-cluster: {url} is given for both {other} and {name}: each member needs \
+                 its own URL"
+            ));
         }
+        members.entry(name).or_default().push(url);
     }
     if members.is_empty() {
         return invalid("--initial-cluster is empty: list every initial member as name=URL");
     }
+
     let member = |(name, mut peer_urls): (&str, Vec<Url>)| {
         peer_urls.sort();
         InitialMember { name: name.to_string(), peer_urls }
@@ -672,6 +656,7 @@ pub(crate) fn parse_cluster(text: &str) -> Result<Vec<InitialMember>, ConfigErro
 pub(crate) mod tests {
     use super::flags;
     use super::*;
+    use quorate::startup::joined;
     use std::ffi::OsString;
 
     pub fn config(args: &[&str]) -> Result<Config, ConfigError> {
@@ -736,6 +721,27 @@ pub(crate) mod tests {
         let with = |arg| config(&[arg]).expect(arg);
         assert_eq!(with("--watch-progress-notify-interval=10ms").progress_interval_ms, 100);
         assert_eq!(with("--grpc-keepalive-timeout=0").keepalive.interval_ms, 0);
+    }
+
+    #[test]
+    fn the_apply_threads_and_the_role_of_the_member_are_read() {
+        let read = |args: &[&str]| {
+            config(args).map(|c| (c.apply_threads, c.leader_priority, c.learner_serves_clients))
+        };
+        let default_priority = quorate_engine::types::limits::LEADER_PRIORITY_DEFAULT;
+        assert_eq!(read(&[]), Ok((0, default_priority, false)));
+
+        let args = ["--apply-threads=64", "--leader-priority=100", "--learner-serves-clients"];
+        assert_eq!(read(&args), Ok((64, 100, true)));
+
+        for (arg, part) in [
+            ("--apply-threads=65", "must be at most 64"),
+            ("--leader-priority=256", "must be at most 100"),
+            ("--leader-priority=-1", "must be at least 0"),
+        ] {
+            let error = read(&[arg]).expect_err(arg).to_string();
+            assert!(error.contains(part), "{error}");
+        }
     }
 
     #[test]
