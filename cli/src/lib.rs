@@ -1,4 +1,5 @@
-//! The command-line programs: the server and its two tools.
+//! The command-line programs: the server and its two tools. This crate's library is internal: it
+//! exists for Quorate's binaries and tests, and any release may change it.
 //!
 //! `server_config` turns the server's arguments, environment and configuration file into a
 //! validated `Config`. `server::logging` sets up the log output, and `server::serve` runs a member
@@ -13,7 +14,7 @@
 
 // Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
 #[macro_use]
-pub mod common;
+mod common;
 mod man_pages;
 #[cfg(feature = "inside")]
 pub mod reference_docs;
@@ -24,7 +25,6 @@ pub mod ctl;
 mod huge_pages;
 mod output_file;
 pub mod server;
-#[doc(hidden)]
 pub mod signals;
 pub mod utl;
 

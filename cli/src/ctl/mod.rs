@@ -40,10 +40,9 @@ use super::Exit;
 use super::common::parse_args::{parse_as, parse_command_line, suggestion};
 use super::common::{help_examples, terminal};
 use super::utl::SnapshotFile;
-pub use crate::client::Failure;
 use crate::client::{
-    BAD_CONNECTION, CommandResult, INTERRUPTED, INVALID_INPUT, IO, UNSUPPORTED, connection, output,
-    password, text,
+    BAD_CONNECTION, CommandResult, Failure, INTERRUPTED, INVALID_INPUT, IO, UNSUPPORTED,
+    connection, output, password, text,
 };
 use crate::man_pages;
 use crate::signals::signal;
