@@ -8,11 +8,10 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that were added recently: neither etcd's tools nor earlier Quorate releases have them.
-/// If an abbreviation matches both an older command and one of these, the older command wins. A
-/// command listed here therefore cannot break an abbreviation that users rely on.
-const NEWER_COMMANDS: [&str; 9] =
-    ["diagnose", "du", "history", "manual", "migrate", "placement", "top", "upgrade", "verify"];
+/// Commands that etcdctl lacks. If an abbreviation matches both one of these and another command, the
+/// other command wins, so that abbreviations of etcd's commands keep working.
+const OWN_COMMANDS: [&str; 8] =
+    ["diagnose", "du", "history", "manual", "migrate", "top", "upgrade", "verify"];
 
 /// Commands that take no positional arguments, and for which etcd's tools silently ignore any.
 const IGNORE_ARGUMENTS: [&str; 12] = [
@@ -173,7 +172,7 @@ impl<'a> CommandPath<'a> {
                     .any(|name| name.starts_with(word))
             });
             let (own, etcd_commands): (Vec<_>, Vec<_>) =
-                begin.partition(|command| NEWER_COMMANDS.contains(&command.get_name()));
+                begin.partition(|command| OWN_COMMANDS.contains(&command.get_name()));
             match (&etcd_commands[..], &own[..]) {
                 ([only], _) | ([], [only]) => Some(*only),
                 _ => None,
@@ -236,7 +235,7 @@ mod tests {
                 "--replicas 3 keyspace create a --enable-auth",
                 "keyspace create --replicas=3 a --enable-auth",
             ),
-            ("keyspace pl a --members m1", "keyspace place a --members=m1"),
+            ("keyspace place a --members m1", "keyspace place a --members=m1"),
             ("get k --nothing 1 --rev", "get k --nothing 1 --rev"),
         ] {
             let args = std::iter::once("ctl").chain(line.split(' ')).map(OsString::from).collect();

@@ -174,10 +174,9 @@ async fn promote_when_ready(ctl: &Ctl, id: u64) -> Result<Result<(), Status>, Fa
 /// promotion of an ID that no member has.
 async fn check_auto_promote(ctl: &Ctl) -> CommandResult {
     match promote_when_ready(ctl, 0).await? {
-        Err(status) if status.code() == Code::Unimplemented => Err(Failure::from(
-            "--auto-promote needs a server that runs Quorate 0.3 or later; nothing was changed"
-                .to_string(),
-        )),
+        Err(status) if status.code() == Code::Unimplemented => {
+            Err(Failure::new(1, "etcd does not support --auto-promote; nothing was changed"))
+        }
         Err(status) if status.code() != Code::NotFound => Err(status.into()),
         _ => Ok(()),
     }

@@ -75,7 +75,7 @@ impl Pass {
         let mut member = StorageClient::new(ctl.connection.channel(endpoint).await?);
         let repairs_before = match member.status(StorageStatusRequest {}).await {
             Err(status) if status.code() == Code::Unimplemented => {
-                return Err("etcd and Quorate 0.1 do not support this command".to_string().into());
+                return Err(Failure::new(1, "etcd does not support this command"));
             }
             status => status?.into_inner().repairs,
         };

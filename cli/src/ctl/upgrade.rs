@@ -1,13 +1,10 @@
 //! The `upgrade status` and `upgrade finalize` commands, which report the members' releases and
 //! raise the cluster version.
 
-use super::connection::ClientChannel;
 use super::output::{Format, Printer, Renderings};
 use super::{CommandResult, Ctl, Failure};
 use crate::client::is_timeout;
 use clap::Subcommand;
-use quorate::api::proto::etcdserverpb::MemberListRequest;
-use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
 use quorate::api::proto::quorate::{
     UpgradeFinalizeRequest, UpgradeMember, UpgradeStatusRequest, UpgradeStatusResponse,
@@ -32,7 +29,7 @@ impl Upgrade {
         if ctl.format == Format::Fields {
             ctl.format.check_text()?;
         }
-        let status = self.send_to_any(ctl).await?;
+        let status = self.send(ctl).await?;
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
         let simple = |out: &mut Printer| {
             out.line(format_args!("{}", summary(&status)));
@@ -45,50 +42,28 @@ impl Upgrade {
         ctl.print(&Renderings { table: Some(&table), ..Renderings::of(&status, &simple) })
     }
 
-    /// Sends the status or finalize request to one member. If that member runs Quorate 0.1, which
-    /// lacks the Upgrade service, tries the other members.
-    async fn send_to_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
-        let channel = ctl.member().await?;
-        match self.send(channel.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented => {}
-            answer => return Ok(answer?),
-        }
-        let request = MemberListRequest { linearizable: false };
-        let members = ClusterClient::new(channel).member_list(request).await?.into_inner().members;
-        let mut endpoints = ctl.connection.resolve_endpoints().await?;
-        endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
-        for endpoint in endpoints {
-            let Ok(channel) = ctl.connection.channel_without_retry(&endpoint).await else {
-                continue;
-            };
-            match self.send(channel).await {
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => {
-                }
-                answer => return Ok(answer?),
-            }
-        }
-        Err(Failure::from(
-            "no reachable member supports this command: each one runs etcd or Quorate \
-             0.1. Upgrade at least one member first"
-                .to_string(),
-        ))
-    }
-
-    async fn send(&self, channel: ClientChannel) -> Result<UpgradeStatusResponse, Status> {
-        let mut client = UpgradeClient::new(channel);
+    async fn send(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
+        let mut client = UpgradeClient::new(ctl.member().await?);
         let response = match self {
             Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
             Upgrade::Finalize => client.finalize(UpgradeFinalizeRequest {}).await,
         };
-        response.map(tonic::Response::into_inner).map_err(|status| match self {
-            Upgrade::Finalize if is_timeout(&status) => Status::aborted(
-                "finalizing the upgrade timed out, because a member does not respond or there \
-                     is no quorum. The upgrade may already be permanent on some members. To see \
-                     which members can still be rolled back, run \"quorate ctl upgrade status\". \
-                     When all members are healthy, run \"quorate ctl upgrade finalize\" again",
-            ),
-            _ => status,
-        })
+
+        match response {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) if status.code() == Code::Unimplemented => {
+                Err(Failure::new(1, "etcd does not support this command"))
+            }
+            Err(status) if matches!(self, Upgrade::Finalize) && is_timeout(&status) => {
+                let why = "finalizing the upgrade timed out, because a member does not respond or \
+                           there is no quorum. The upgrade may already be permanent on some members. \
+                           To see which members can still be rolled back, run \"quorate ctl upgrade \
+                           status\". When all members are healthy, run \"quorate ctl upgrade \
+                           finalize\" again";
+                Err(Status::aborted(why).into())
+            }
+            Err(status) => Err(status.into()),
+        }
     }
 }
 

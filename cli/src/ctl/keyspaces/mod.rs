@@ -285,13 +285,10 @@ impl Keyspace {
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
                 let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
-                // If standard output is not a terminal, keep the wording of earlier releases,
-                // because scripts may match on it.
-                let how = match (is_gone, crate::common::terminal::stdout_is_terminal()) {
-                    (true, true) => "deleted permanently",
-                    (false, true) => "deleted; to undo this, run `keyspace resume` within 24 hours",
-                    (true, false) => "is gone",
-                    (false, false) => "is deleted; `keyspace resume` calls it back within a day",
+                let how = if is_gone {
+                    "deleted permanently"
+                } else {
+                    "deleted; to undo this, run `keyspace resume` within 24 hours"
                 };
                 let line = |out: &mut Printer| out.line(format_args!("Keyspace {name} {how}"));
                 ctl.print(&Renderings::of(&reply, &line))

@@ -109,18 +109,9 @@ impl NewKeyspace {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, source, &file).await?;
-            // Fetch the source keyspace's quota, limits and replica count with a separate request,
-            // because a member of an older release leaves them out of the exported snapshot.
-            let list = pb::KeyspaceListRequest { name: source.into() };
-            let listed = match source {
-                DEFAULT_KEYSPACE => None,
-                _ => {
-                    let mut client = KeyspacesClient::new(ctl.member().await?);
-                    client.list(list).await?.into_inner().keyspaces.pop()
-                }
-            };
-            let settings = listed.map(Settings::from).unwrap_or_default();
-            self.create_from(ctl, &open_own(&file)?, GroupId::ROOT, settings).await
+            let export = open_own(&file)?;
+            let settings = Settings::from(&export.keyspaces()?[0]);
+            self.create_from(ctl, &export, GroupId::ROOT, settings).await
         };
         let done = done.await;
         let _ = OsDisk.unlink(&file);
@@ -357,13 +348,9 @@ impl NewKeyspace {
 }
 
 async fn cluster_version(ctl: &Ctl) -> Result<ClusterVersion, Failure> {
-    match UpgradeClient::new(ctl.member().await?).status(pb::UpgradeStatusRequest {}).await {
-        Ok(status) => {
-            Ok(ClusterVersion(status.into_inner().cluster_version.try_into().unwrap_or(u32::MAX)))
-        }
-        Err(status) if status.code() == Code::Unimplemented => Ok(ClusterVersion::V1),
-        Err(status) => Err(status.into()),
-    }
+    let mut client = UpgradeClient::new(ctl.member().await?);
+    let status = client.status(pb::UpgradeStatusRequest {}).await?.into_inner();
+    Ok(ClusterVersion(status.cluster_version.try_into().unwrap_or(u32::MAX)))
 }
 
 async fn load(

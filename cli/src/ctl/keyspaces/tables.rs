@@ -1,7 +1,7 @@
 //! The output of the keyspace commands.
 //!
-//! Each command has two output formats. If standard output is not a terminal, it uses the format of
-//! earlier releases. Scripts parse that format, so its columns and values must not change. On a
+//! Each command has two output formats. If standard output is not a terminal, it prints the rows
+//! that the manual describes for scripts, so their columns and values must not change. On a
 //! terminal, it prints a table with headers, readable sizes, and words in place of `-`.
 
 use super::{ALL_REVISIONS, health};

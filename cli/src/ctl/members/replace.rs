@@ -218,12 +218,14 @@ async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
 }
 
 async fn is_connected(ctl: &Ctl, member: &pb::Member) -> Result<bool, Failure> {
-    match UpgradeClient::new(ctl.member().await?).status(UpgradeStatusRequest {}).await {
+    let status = match UpgradeClient::new(ctl.member().await?).status(UpgradeStatusRequest {}).await
+    {
         Err(status) if status.code() == Code::Unimplemented => {
-            Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into())
+            let why = "etcd does not support this command; use `member remove` and `member add`";
+            return Err(Failure::new(1, why));
         }
-        status => {
-            Ok(status?.into_inner().members.iter().any(|upgrade_member| upgrade_member.id == member.id && upgrade_member.connected))
-        }
-    }
+        status => status?.into_inner(),
+    };
+
+    Ok(status.members.iter().any(|listed| listed.id == member.id && listed.connected))
 }

@@ -46,17 +46,6 @@ impl Settings {
     }
 }
 
-impl From<pb::Keyspace> for Settings {
-    fn from(keyspace: pb::Keyspace) -> Settings {
-        Settings {
-            quota_bytes: keyspace.quota_bytes,
-            limits: keyspace.limits.unwrap_or_default(),
-            replicas: keyspace.placement.map_or(0, |placement| placement.copies),
-            ..Settings::default()
-        }
-    }
-}
-
 impl Settings {
     /// Returns the source keyspace's replica count, capped at the number of voting members in this
     /// cluster. Prints a warning if the cap applies.
