@@ -3,6 +3,7 @@
 //! The kernel discards a signal for process 1 unless it has a handler. A thread then stands in for
 //! the default action, until a command asks to handle that signal itself.
 
+use quorate_engine::io::biased_select;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::Poll;
@@ -19,6 +20,20 @@ pub(crate) fn signal(kind: SignalKind) -> io::Result<Signal> {
     let signal = unix::signal(kind)?;
     HANDLED.fetch_or(1 << kind.as_raw_value(), Ordering::SeqCst);
     Ok(signal)
+}
+
+/// Returns a future that completes on SIGINT or SIGTERM. After this call, those signals no longer
+/// kill the process.
+pub(crate) fn interrupted() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+
+    Ok(async move {
+        biased_select! {
+            _ = interrupt.recv() => {},
+            _ = terminate.recv() => {},
+        }
+    })
 }
 
 /// Ignores signals that a Go program ignores, but that would kill this one. Log rotation scripts

@@ -213,6 +213,11 @@ impl Connection {
         self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport
     }
 
+    /// Returns the keyspace that `--keyspace` selects, unless that is the default one.
+    pub fn named_keyspace(&self) -> Option<&str> {
+        self.keyspace.as_deref().filter(|name| !["", DEFAULT_KEYSPACE].contains(name))
+    }
+
     /// Prompts for the password if `--user` is set but neither a password nor a JWT was given.
     pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
         let Some(Secret(user)) = &self.user else { return Ok(()) };
@@ -356,14 +361,13 @@ impl Connection {
     /// Fails if a named keyspace is selected but the server does not support keyspaces. etcd would
     /// ignore the keyspace header and silently use its only keyspace.
     async fn check_keyspaces_exist(&self, client_channel: &ClientChannel) -> Result<(), Failure> {
-        let name =
-            self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
-        let Some(name) = name else { return Ok(()) };
+        let Some(name) = self.named_keyspace() else { return Ok(()) };
+
         // Probe with the `Keyspaces.List` RPC. A server without keyspaces answers `Unimplemented`.
         // Quorate answers at once with a different error code, because it does not allow this RPC
         // inside a named keyspace.
         let mut client = KeyspacesClient::new(client_channel.clone());
-        let list_call = client.list(KeyspaceListRequest { name: name.clone() });
+        let list_call = client.list(KeyspaceListRequest { name: name.to_string() });
         match tokio::time::timeout(self.wait_limit(), list_call).await {
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
                 "--keyspace={name}: the server has no keyspaces because it is not a Quorate \
@@ -467,9 +471,7 @@ impl Connection {
     /// sends the password instead of logging in, which would need a quorum.
     pub async fn complete_metrics(&self, endpoint: &str, page: String) -> String {
         // The users of a named keyspace are unknown to the member's page.
-        let is_tenant =
-            self.keyspace.as_deref().is_some_and(|it| !["", DEFAULT_KEYSPACE].contains(&it));
-        if is_tenant || !are_withheld(&page) {
+        if self.named_keyspace().is_some() || !are_withheld(&page) {
             return page;
         }
 

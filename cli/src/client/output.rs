@@ -51,6 +51,12 @@ impl Format {
             other => Format::refused(&format!("{other:?}").to_lowercase()),
         }
     }
+
+    /// Like `check_text`, for commands that can also print JSON.
+    pub fn check_text_or_json(self) -> CommandResult {
+        if self == Format::Json { Ok(()) } else { self.check_text() }
+    }
+
     fn refused<T>(name: &str) -> Result<T, Failure> {
         Err(Failure::new(UNSUPPORTED, format!("{name} not supported as output format")))
     }
@@ -178,11 +184,10 @@ impl Printer {
     /// Writes a key or value on its own line: as raw bytes, or with `--hex` as `\xNN` for each
     /// byte.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        match self.is_hex {
-            true => bytes.iter().for_each(|byte| {
-                write!(self.out, "\\x{byte:02x}").expect("writing to memory cannot fail")
-            }),
-            false => self.out.extend_from_slice(bytes),
+        if self.is_hex {
+            self.out.extend_from_slice(go_quote::escape_all(bytes).as_bytes());
+        } else {
+            self.out.extend_from_slice(bytes);
         }
         self.out.push(b'\n');
     }

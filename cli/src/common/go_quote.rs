@@ -29,12 +29,18 @@ pub fn quote(bytes: &[u8]) -> String {
                 _ => write!(out, "\\u{:04x}", c as u32).expect("writing to memory cannot fail"),
             }
         }
-        chunk
-            .invalid()
-            .iter()
-            .for_each(|byte| write!(out, "\\x{byte:02x}").expect("writing to memory cannot fail"));
+        out.push_str(&escape_all(chunk.invalid()));
     }
     out + "\""
+}
+
+/// Writes each byte as `\xNN`, as `--hex` asks for.
+pub fn escape_all(bytes: &[u8]) -> String {
+    let mut out = String::with_capacity(4 * bytes.len());
+    for byte in bytes {
+        write!(out, "\\x{byte:02x}").expect("writing to memory cannot fail");
+    }
+    out
 }
 
 /// Escapes control characters and Unicode bidirectional controls, because a terminal would

@@ -11,7 +11,6 @@ use flate2::write::GzEncoder;
 use quorate::api::diagnosis::keyspaces::Unhealthy;
 use quorate::api::diagnosis::{Diagnosis, Finding};
 use quorate::api::proto::quorate::KeyspaceState;
-use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,9 +36,7 @@ impl Diagnose {
             tokio::time::sleep(ctl.connection.scaled(ELECTION_WAIT)).await;
             survey = ctl.survey(Detail::Full).await?;
         }
-        let is_named = |name: &&str| !["", DEFAULT_KEYSPACE].contains(name);
-        let keyspace = ctl.connection.keyspace.as_deref().filter(is_named);
-        let mut found = Diagnosis::of(&survey.endpoints, keyspace);
+        let mut found = Diagnosis::of(&survey.endpoints, ctl.connection.named_keyspace());
         let versions = survey.endpoints.iter().filter_map(|report| report.upgrade.as_ref());
         let versions = versions.max_by_key(|status| {
             (

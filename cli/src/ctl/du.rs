@@ -103,7 +103,7 @@ impl Du {
 /// would interpret them.
 fn shown(name: &[u8], is_hex: bool) -> String {
     if is_hex {
-        return name.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+        return go_quote::escape_all(name);
     }
     let quoted = go_quote::quote(name);
     if quoted.len() == name.len() + 2 { quoted[1..=name.len()].to_string() } else { quoted }

@@ -4,7 +4,6 @@ mod source;
 mod status;
 
 use super::connection::{ClientChannel, Connection, RETRY_DELAY};
-use super::output::Format;
 use super::{CommandResult, Ctl, Failure};
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt as _, stream};
@@ -411,12 +410,11 @@ impl Cluster {
 impl Migrate {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         // Reject an unsupported output format before doing anything irreversible.
-        if ctl.format != Format::Json && ctl.format != Format::Table {
-            ctl.format.check_text()?;
-        }
+        ctl.format.check_text_or_json()?;
+
         let mut connection = ctl.connection.clone();
-        let keyspace = connection.keyspace.take().filter(|name| !name.is_empty());
-        let keyspace = keyspace.unwrap_or_else(|| DEFAULT_KEYSPACE.to_string());
+        connection.keyspace = None;
+        let keyspace = ctl.connection.named_keyspace().unwrap_or(DEFAULT_KEYSPACE).to_string();
         if self.is_for_all() && keyspace != DEFAULT_KEYSPACE {
             return Err(Failure::usage("--all-keyspaces cannot be combined with --keyspace"));
         }

@@ -45,17 +45,15 @@ use crate::client::{
     connection, output, password, text,
 };
 use crate::man_pages;
-use crate::signals::signal;
+use crate::signals::interrupted;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::{ClientChannel, Connection};
 use output::{Format, Printable, Renderings};
 use password::Input;
-use quorate_engine::io::biased_select;
 use std::ffi::OsString;
 use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::Pin;
-use tokio::signal::unix::SignalKind;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -301,8 +299,8 @@ impl Cli {
             self.command,
             Command::Top(_) | Command::Diagnose(_) | Command::History(_) | Command::Du(_)
         );
-        if is_report && ctl.format != Format::Json {
-            ctl.format.check_text()?;
+        if is_report {
+            ctl.format.check_text_or_json()?;
         }
         match self.command {
             Command::Get(get) => wait_for(Box::pin(get.run(ctl))),
@@ -367,8 +365,7 @@ fn finish(exit: Exit) -> CommandResult {
 /// Runs a command's future to completion on a new async runtime. The future is boxed to save
 /// compile time: otherwise all commands would be part of one huge future type.
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let runtime = crate::common::tool_runtime()?;
     let result = runtime.block_on(command);
     // Dropping the runtime would wait for DNS lookups, long after the command has timed out.
     runtime.shutdown_background();
@@ -387,19 +384,6 @@ impl Ctl {
             ..Renderings::of(reply, &|out| out.line(line))
         })
     }
-}
-
-/// Returns a future that completes on SIGINT or SIGTERM. After this call, those signals no longer
-/// kill the process.
-fn interrupted() -> Result<impl Future<Output = ()>, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move {
-        biased_select! {
-            _ = interrupt.recv() => {},
-            _ = terminate.recv() => {},
-        }
-    })
 }
 
 /// A key or value from the command line, as raw bytes that need not be valid UTF-8.

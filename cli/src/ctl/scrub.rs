@@ -33,9 +33,8 @@ struct Pass {
 
 impl Scrub {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        if ctl.format != Format::Json {
-            ctl.format.check_text()?;
-        }
+        ctl.format.check_text_or_json()?;
+
         let mut passes = Vec::new();
         for endpoint in ctl.endpoints(self.cluster).await? {
             passes.push((Pass::start(ctl, &endpoint).await, endpoint));

@@ -138,7 +138,7 @@ async fn save_to_file(ctl: &Ctl, scope: Scope<'_>, named: &Path) -> CommandResul
     Ok(())
 }
 
-fn open(file: &Path) -> Result<Source, RestoreError> {
+pub(super) fn open(file: &Path) -> Result<Source, RestoreError> {
     backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)
 }
 

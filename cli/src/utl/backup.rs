@@ -6,7 +6,7 @@ use crate::client::connection::Connection;
 use crate::client::password::Input;
 use crate::common::format::human_bytes;
 use crate::common::terminal::error_line;
-use crate::signals::signal;
+use crate::signals::interrupted;
 use crate::{Exit, with_suffix};
 use clap::{Args, Subcommand};
 use quorate::continuous::{
@@ -14,14 +14,13 @@ use quorate::continuous::{
     Target, format_time,
 };
 use quorate::telemetry::metrics::{Page, Type};
-use quorate_engine::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
+use quorate_engine::io::{BoxFutureRef, Clock, tokio_backend};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::signal::unix::SignalKind;
 
 /// Unlike the backup, the metrics file holds no data, and its collector runs as another user.
 const METRICS_MODE: u32 = 0o644;
@@ -157,15 +156,13 @@ fn time(text: &str) -> Result<Target, String> {
 }
 
 fn to_the_second(time_ms: u64) -> String {
-    format_time(time_ms / 1000 * 1000).replace(".000Z", "Z")
+    let time = i64::try_from(time_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
+    time.unwrap_or_default().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
 }
 
 impl Backup {
     pub fn run(&self) -> Result<Exit, String> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
-        runtime.block_on(async {
+        crate::common::tool_runtime()?.block_on(async {
             match self {
                 Backup::Run(follow) => follow.run().await,
                 Backup::List { place: name, flags } => {
@@ -272,18 +269,9 @@ fn list(histories: &[HistoryListing]) -> Exit {
 
 impl BackupRun {
     async fn run(&self) -> Result<Exit, String> {
-        let handler =
-            |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
         let mut connection = self.connection.clone();
         connection.ask_password("Password: ", Input::Free)?;
-        let (mut interrupt, mut terminate) =
-            (handler(SignalKind::interrupt())?, handler(SignalKind::terminate())?);
-        let stop = async {
-            biased_select! {
-                _ = interrupt.recv() => {},
-                _ = terminate.recv() => {},
-            }
-        };
+        let stop = interrupted().map_err(|error| format!("cannot handle signals: {error}"))?;
         let place = self.flags.open(&self.place, Purpose::Write)?;
         let io = tokio_backend::io(tokio::runtime::Handle::current());
         let (lag, snapshot_every, keep, once) =

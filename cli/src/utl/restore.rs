@@ -115,9 +115,7 @@ impl Restore {
                  directory away, or choose another --data-dir"
             ));
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+        let runtime = crate::common::tool_runtime()?;
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(server::boot_config(&config, &io))?;
         let Bootstrap::New { members, .. } = boot.bootstrap else {

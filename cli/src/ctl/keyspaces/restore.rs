@@ -19,7 +19,7 @@ use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
-use quorate::backup::{self, ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
+use quorate::backup::{ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
 use quorate::continuous::{self, Target};
 use quorate::kv::auth::AuthState;
 use quorate::kv::codec::load::encode_chunk;
@@ -33,7 +33,6 @@ use ring::digest::{SHA256, digest};
 use settings::Settings;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
@@ -98,7 +97,7 @@ impl From<RestoreError> for Failure {
 
 /// Opens a snapshot that this process has just written.
 fn open_own(file: &Path) -> Result<Snapshot, Failure> {
-    match backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)? {
+    match snapshot::open(file)? {
         Source::Snapshot(snapshot) => Ok(snapshot),
         Source::Store(_) => Err(format!("{} is not a snapshot", file.display()).into()),
     }
