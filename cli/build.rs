@@ -63,16 +63,20 @@ fn checked_out_commit(root: &Path) -> Option<String> {
     if !git_dir.exists() {
         return None;
     }
+
     SOURCES.iter().for_each(|source| watch(&root.join(source)));
     let Some(hash) = git(root, &["rev-parse", "HEAD"]) else {
         return commit_without_git(&git_dir);
     };
+
     let branch = git(root, &["symbolic-ref", "HEAD"]);
+
     // Also watch the reflog (`logs/HEAD`), which changes with every commit. The branch's ref file
     // is not enough: it does not exist while the branch is stored in `packed-refs`.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         watch(&root.join(git(root, &["rev-parse", "--git-path", name])?));
     }
+
     let changes = git(root, &[&["status", "--porcelain", "--"][..], &SOURCES].concat())?;
     abbreviate(&hash, !changes.is_empty())
 }
@@ -84,6 +88,7 @@ fn commit_without_git(git_dir: &Path) -> Option<String> {
         watch(&git_dir.join(name));
         fs::read_to_string(git_dir.join(name)).ok()
     };
+
     let head = read("HEAD")?;
     let hash = match head.trim().strip_prefix("ref: ") {
         Some(branch) => read(branch)?,

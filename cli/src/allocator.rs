@@ -34,9 +34,10 @@ unsafe impl GlobalAlloc for Mimalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // Every block is aligned to a word.
         unsafe {
-            match layout.align() <= size_of::<usize>() {
-                true => mi_malloc(layout.size()),
-                false => mi_malloc_aligned(layout.size(), layout.align()),
+            if layout.align() <= size_of::<usize>() {
+                mi_malloc(layout.size())
+            } else {
+                mi_malloc_aligned(layout.size(), layout.align())
             }
         }
     }

@@ -92,6 +92,7 @@ impl Exit {
     pub fn print(text: impl Into<String>) -> Exit {
         Exit { code: 0, out: text.into(), err: String::new() }
     }
+
     pub fn fail(code: u8, text: impl Into<String>) -> Exit {
         Exit { code, out: String::new(), err: text.into() }
     }

@@ -33,12 +33,12 @@ fn server() -> Command {
         let implemented = flags.iter().filter(|flag| flag.support == Support::Implemented);
         implemented.map(|flag| arg(heading, flag))
     });
+
     let about = "A replicated key-value store that is compatible with the etcd v3 API";
-    let more = "Runs one member of a Quorate cluster in the foreground. SIGTERM or SIGINT stops \
-        the member. Every \
-                flag can also be set by an environment variable, such as ETCD_INITIAL_CLUSTER for \
-                --initial-cluster. For `quorate ctl` see quoratectl(1), and for `quorate utl` see \
-                quorateutl(1).";
+    let more = "Runs one member of a Quorate cluster in the foreground. SIGTERM or SIGINT stops the \
+                member. Every flag can also be set by an environment variable, such as \
+                ETCD_INITIAL_CLUSTER for --initial-cluster. For `quorate ctl` see quoratectl(1), \
+                and for `quorate utl` see quorateutl(1).";
     Command::new("quorate").about(about).long_about(more).args(groups)
 }
 
@@ -78,6 +78,7 @@ fn completion(mut command: Command, shell: Shell) -> String {
 /// Writes all man pages and completion scripts into `dir`, creating it if necessary.
 pub fn write(dir: &Path, tools: ToolCommands) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
+
     for command in [tools.with_server(), tools.ctl.clone(), tools.utl.clone()] {
         let name = command.get_name().to_string();
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
@@ -85,10 +86,12 @@ pub fn write(dir: &Path, tools: ToolCommands) -> io::Result<()> {
             std::fs::write(dir.join(format!("{name}.{shell}")), script)?;
         }
     }
+
     // The tools have their own man pages, so the server's page has no subcommands.
     for command in [server(), tools.ctl, tools.utl] {
         clap_mangen::generate_to(command, dir)?;
     }
+
     // clap_mangen titles a command's `after_help` text "EXTRA". Here that text holds the examples.
     for page in std::fs::read_dir(dir)? {
         let page = page?.path();

@@ -37,11 +37,9 @@ pub struct StandardOutput(File);
 impl StandardOutput {
     pub fn open() -> Result<StandardOutput, String> {
         if io::stdout().is_terminal() {
-            return Err(
-                "standard output is a terminal, which would corrupt the snapshot: redirect \
-                        it, and run `kubectl exec` or `docker exec` without -t"
-                    .into(),
-            );
+            let why = "standard output is a terminal, which would corrupt the snapshot: redirect \
+                       it, and run `kubectl exec` or `docker exec` without -t";
+            return Err(why.into());
         }
 
         make_output_private();
@@ -112,6 +110,7 @@ impl PartialFile {
                  `snapshot save -` writes to standard output"
             ));
         }
+
         for number in 1..=WRITERS_MAX {
             let suffix = if number == 1 { "part".into() } else { format!("{number}.part") };
             let path = with_suffix(target, &suffix);
@@ -121,6 +120,7 @@ impl PartialFile {
                 return Ok(PartialFile { path, _lock: lock });
             }
         }
+
         Err(format!("{WRITERS_MAX} other commands are writing {name}"))
     }
 }
@@ -137,7 +137,9 @@ impl Drop for PartialFile {
 fn is_replaceable(target: &Path) -> bool {
     let follow = |path: &PathBuf| Some(path.parent()?.join(fs::read_link(path).ok()?));
     let mut links = std::iter::successors(Some(target.to_path_buf()), follow).take(LINKS_MAX);
-    fs::metadata(target).ok().is_none_or(|metadata| metadata.is_file())
+
+    let is_special = fs::metadata(target).is_ok_and(|metadata| !metadata.is_file());
+    !is_special
         && !links.any(|path| path.starts_with("/proc/self/fd") || path.starts_with("/dev/fd"))
 }
 
@@ -150,6 +152,7 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
         Err(_) if fs::symlink_metadata(path).is_ok() => return Ok(None),
         opened => opened?,
     };
+
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => Ok(None),
         // Some network file systems have no locks. That must not prevent a backup.
@@ -157,7 +160,8 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
         Ok(()) => {
             // The previous holder may have removed the file after it was opened here.
             let locked = file.metadata()?.ino();
-            Ok(fs::metadata(path).is_ok_and(|metadata| metadata.ino() == locked).then_some(file))
+            let is_current = fs::metadata(path).is_ok_and(|metadata| metadata.ino() == locked);
+            Ok(is_current.then_some(file))
         }
     }
 }

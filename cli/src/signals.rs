@@ -65,6 +65,7 @@ fn spawn_listener() -> io::Result<()> {
         let _context = runtime.enter();
         signals.push((kind.as_raw_value(), unix::signal(kind)?));
     }
+
     let unhandled = std::future::poll_fn(move |cx| {
         for (number, signal) in &mut signals {
             if signal.poll_recv(cx).is_ready()
@@ -75,6 +76,7 @@ fn spawn_listener() -> io::Result<()> {
         }
         Poll::Pending
     });
+
     let exit = move || std::process::exit(128 + runtime.block_on(unhandled));
     std::thread::Builder::new().name("signals".into()).spawn(exit).map(drop)
 }

@@ -27,11 +27,14 @@ impl Address {
     /// `unix://path` or `unix:///path`.
     pub fn parse(endpoint: &str) -> Result<Address, String> {
         let invalid = |why: &str| Err(format!("endpoint {endpoint:?} {why}"));
+
         if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
             let path = path.strip_prefix("//").unwrap_or(path);
             if path.is_empty() {
                 return invalid("has no socket path");
             }
+
+            // A path need not be valid in a header.
             let authority = if path.parse::<Authority>().is_ok() { path } else { "localhost" };
             return Ok(Address {
                 place: SocketAddress::Unix(path.into()),
@@ -40,6 +43,7 @@ impl Address {
                 authority: authority.into(),
             });
         }
+
         let (scheme, host_and_port) = match endpoint.split_once("://") {
             None => (Scheme::Unstated, endpoint.to_string()),
             Some((scheme, rest)) => {
@@ -49,9 +53,11 @@ impl Address {
                     _ => return invalid("has a scheme other than http, https, unix or unixs"),
                 };
                 let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-                (scheme, decode_zone(authority.rsplit('@').next().unwrap_or_default()))
+                let without_user = authority.rsplit('@').next().unwrap_or_default();
+                (scheme, decode_zone(without_user))
             }
         };
+
         let parts = host_and_port.rsplit_once(':');
         let parts = parts.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         let Some((host, port)) = parts else {
@@ -63,6 +69,7 @@ impl Address {
             None if host.is_empty() => "localhost",
             None => host,
         };
+
         let bracketed = |it: &str| if it.contains(':') { format!("[{it}]") } else { it.into() };
         let name = without_zone(host);
         Ok(Address {

@@ -27,6 +27,7 @@ impl Service<Request<Body>> for ClientChannel {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.channel.poll_ready(cx)
     }
+
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(token) = &self.token {
             request.headers_mut().insert("token", token.clone());
@@ -34,11 +35,11 @@ impl Service<Request<Body>> for ClientChannel {
         if let Some(keyspace) = &self.keyspace {
             request.headers_mut().entry(KEYSPACE_HEADER).or_insert_with(|| keyspace.clone());
         }
+
         let is_range = request.uri().path().ends_with("KV/Range");
         let answer = self.channel.call(request);
-        let shown = move |body| match is_range {
-            true => Body::new(RangeBody { body, progress: None }),
-            false => body,
+        let shown = move |body| {
+            if is_range { Body::new(RangeBody { body, progress: None }) } else { body }
         };
         Box::pin(async move { Ok(answer.await?.map(shown)) })
     }
@@ -66,6 +67,7 @@ impl http_body::Body for RangeBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
+
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
@@ -73,11 +75,11 @@ impl http_body::Body for RangeBody {
                 let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
                 (total >= LARGE_RANGE_BYTES).then(|| Progress::of_bytes("get", total))
             };
-            self.progress
-                .get_or_insert_with(begin)
-                .iter_mut()
-                .for_each(|progress| progress.add(data.len() as u64));
+            if let Some(progress) = self.progress.get_or_insert_with(begin) {
+                progress.add(data.len() as u64);
+            }
         }
+
         Poll::Ready(frame)
     }
 }

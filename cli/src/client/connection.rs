@@ -185,11 +185,14 @@ pub fn time(text: &str) -> Result<Duration, String> {
     let time = seconds.or_else(|| nanos_or_zero(text).map(Duration::from_nanos));
     time.ok_or_else(|| "expected a duration such as 5s, 1m or 500ms".to_string())
 }
+
+/// Like `time`, but refuses 0.
 pub fn timeout(text: &str) -> Result<Duration, String> {
-    time(text).and_then(|time| match time.is_zero() {
-        true => Err("the duration must be greater than 0".to_string()),
-        false => Ok(time),
-    })
+    let time = time(text)?;
+    if time.is_zero() {
+        return Err("the duration must be greater than 0".to_string());
+    }
+    Ok(time)
 }
 
 impl Connection {
@@ -197,6 +200,7 @@ impl Connection {
     /// `--endpoints`.
     pub async fn resolve_endpoints(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
+
         let service = self.discovery_srv_name.as_deref().unwrap_or("");
         let mut found = dns_srv::servers("etcd-client", domain, service).await?;
         found.retain(|url| self.discovers_plaintext() || url.scheme().is_secure());
@@ -221,7 +225,9 @@ impl Connection {
     /// Prompts for the password if `--user` is set but neither a password nor a JWT was given.
     pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
         let Some(Secret(user)) = &self.user else { return Ok(()) };
+
         if user.contains(':') {
+            // An empty `--password` must not hide the password in NAME:PASSWORD.
             self.password.take_if(|Secret(password)| password.is_empty());
         } else if self.password.is_none() && self.auth_jwt_token.is_none() {
             self.password = Some(Secret(password::ask(prompt, input)?));
@@ -282,27 +288,35 @@ impl Connection {
         if request_timeout == Some(Duration::ZERO) {
             return Err("context deadline exceeded (--command-timeout is 0)".to_string().into());
         }
+
         // As in etcdctl, a malformed endpoint is skipped if there is a valid one.
         let is_valid = |endpoint: &&String| Address::parse(endpoint).is_ok();
         let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
+
         let keyspace = self.keyspace.as_deref().map(header_value).transpose()?;
-        let (has_choice, wait) = (endpoints.len() > 1, self.scaled(ANSWER_WAIT));
+        let has_choice = endpoints.len() > 1;
+        let wait = self.scaled(ANSWER_WAIT);
 
         loop {
             let mut attempts = JoinSet::new();
             for endpoint in endpoints.iter().filter(|endpoint| !has_valid || is_valid(endpoint)) {
-                let (place, connect) = self.dialer(endpoint, Port::Clients, None)?;
-                let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
+                let (mut builder, connect) = self.dialer(endpoint, Port::Clients, None)?;
+                if let Some(timeout) = request_timeout {
+                    builder = builder.timeout(timeout);
+                }
+
                 let keyspace = keyspace.clone();
                 attempts.spawn(async move {
-                    let channel = place.connect_with_connector(connect).await?;
+                    let channel = builder.connect_with_connector(connect).await?;
                     let channel = ClientChannel { channel, token: None, keyspace };
                     let is_good = !has_choice || is_in_service(channel.clone(), wait).await;
                     Ok::<_, tonic::transport::Error>((channel, is_good))
                 });
             }
 
-            let (mut why, mut last_resort) = ("no endpoint is given".to_string(), None);
+            // A member that is out of service is used only if no other attempt succeeds.
+            let mut last_resort = None;
+            let mut why = "no endpoint is given".to_string();
             while let Some(attempt) = attempts.join_next().await {
                 match attempt.map_err(|error| error.to_string())? {
                     Ok((channel, true)) => return self.authenticate_channel(channel).await,
@@ -336,12 +350,14 @@ impl Connection {
         client_channel: ClientChannel,
     ) -> Result<ClientChannel, Failure> {
         self.check_keyspaces_exist(&client_channel).await?;
+
         let token = |text: &str| {
             Ok(ClientChannel { token: Some(header_value(text)?), ..client_channel.clone() })
         };
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
         }
+
         let Some((name, password)) = self.user_and_password() else { return Ok(client_channel) };
         let request = pb::AuthenticateRequest { name, password };
 
@@ -402,12 +418,14 @@ impl Connection {
         pems: Pems<'_>,
     ) -> Result<(Endpoint, Connect), Failure> {
         let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
+
         let asks_for_tls = self.asks_for_tls();
         let is_tls = match scheme {
             Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
             stated => stated == Scheme::Tls,
         };
         let tls_context = is_tls.then(|| self.tls_context(port, pems)).transpose()?;
+
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
         // verified. That is so for a Unix socket, and when --insecure-skip-tls-verify is the only
         // TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so this
@@ -415,6 +433,7 @@ impl Connection {
         let may_be_plain = scheme == Scheme::Unstated
             && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
+
         // This URI only sets the request headers. The connector decides which address is dialed.
         let mut builder = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
@@ -422,15 +441,22 @@ impl Connection {
             .http2_max_local_error_reset_streams(None)
             // A large HTTP/2 flow-control window keeps an unread stream from blocking the others.
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+
         if !self.keepalive_time.is_zero() {
-            let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());
+            let timeout = if self.keepalive_timeout.is_zero() {
+                KEEPALIVE_TIMEOUT_UNSET
+            } else {
+                self.keepalive_timeout
+            };
             builder = builder
                 .http2_keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
-                .keep_alive_timeout(timeout.unwrap_or(KEEPALIVE_TIMEOUT_UNSET));
+                .keep_alive_timeout(timeout);
         }
+
         // A `--dial-timeout` of 0 falls back to the command timeout.
-        let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
-        let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
+        let limit = if self.dial_timeout.is_zero() { self.wait_limit() } else { self.dial_timeout };
+        let builder = builder.connect_timeout(limit);
+
         let proxy = Proxy::from_environment(&place)?;
         Ok((builder, Connect { place, proxy, host, tls_context, may_be_plain }))
     }
@@ -450,6 +476,7 @@ impl Connection {
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
+
         match pems {
             Some(load) => TlsContext::in_memory(&options, port, load),
             None => TlsContext::open(&options, port),
@@ -482,6 +509,7 @@ impl Connection {
             }
             _ => return page,
         };
+
         let header = format!("Authorization: {authorization}\r\n");
         self.http_request(endpoint, "/metrics", &header, None).await.unwrap_or(page)
     }
@@ -511,16 +539,19 @@ impl Connection {
             Some(domain) => domain.clone(),
             None => Address::parse(endpoint)?.authority,
         };
+
         let read = async {
             let mut stream = connect.call(Uri::default()).await?.into_inner();
             let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n{headers}\r\n");
             stream.write_all(request.as_bytes()).await?;
+
             let mut text = String::new();
             stream.take(PAGE_BYTES_MAX).read_to_string(&mut text).await?;
             Ok::<String, io::Error>(text)
         };
         let page = tokio::time::timeout(self.command_timeout, read).await;
         let page = page.map_err(|_| "context deadline exceeded".to_string())??;
+
         let (head, body) = page.split_once("\r\n\r\n").unwrap_or((&page, ""));
         match head.split(' ').nth(1) {
             Some("200") => Ok(body.to_string()),
@@ -538,13 +569,15 @@ fn header_value(text: &str) -> Result<HeaderValue, String> {
 /// handshake, so the client sees only a closed connection.
 pub fn why_closed(status: &tonic::Status) -> Option<String> {
     let why = root_cause(std::error::Error::source(status)?);
-    (why != tonic::TimeoutExpired(()).to_string()).then(|| {
-        format!(
-            " (the connection was closed: {why}. If the server requires TLS or a client \
-             certificate, check the endpoint's scheme, --cert and --key. If the server refused \
-             this client, the reason is in the server's log)"
-        )
-    })
+    if why == tonic::TimeoutExpired(()).to_string() {
+        return None;
+    }
+
+    Some(format!(
+        " (the connection was closed: {why}. If the server requires TLS or a client \
+         certificate, check the endpoint's scheme, --cert and --key. If the server refused \
+         this client, the reason is in the server's log)"
+    ))
 }
 
 /// Returns the text of the innermost cause of `error`.
@@ -575,6 +608,7 @@ impl Service<Uri> for Connect {
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
+
     fn call(&mut self, _: Uri) -> Self::Future {
         let Connect { place, proxy, host, tls_context, may_be_plain } = self.clone();
         Box::pin(async move {
@@ -584,6 +618,7 @@ impl Service<Uri> for Connect {
                     None => sockets::dial(&place).await,
                 }
             };
+
             if let Some(tls_context) = tls_context {
                 match tls_context.dial(dial().await?, &host).await {
                     // Do not fall back after a certificate error, which shows that the server
@@ -592,6 +627,7 @@ impl Service<Uri> for Connect {
                     outcome => return outcome.map(TokioIo::new),
                 }
             }
+
             Ok(TokioIo::new(Stream::Plain(Peekable::new(dial().await?))))
         })
     }

@@ -32,9 +32,11 @@ impl Failure {
     pub(crate) fn new(code: u8, text: impl Into<String>) -> Failure {
         Failure { code, text: text.into() }
     }
+
     pub(crate) fn usage(text: impl Into<String>) -> Failure {
         Failure::new(BAD_ARGS, text)
     }
+
     /// Returns a failure without a message, for an error that has already been printed.
     pub(crate) fn silent(code: u8) -> Failure {
         Failure::new(code, "")
@@ -72,11 +74,12 @@ pub(crate) fn is_timeout(status: &Status) -> bool {
 /// Formats a gRPC status in the same way as etcd's client.
 pub fn text(status: Status) -> String {
     let (code, message) = (status.code(), status.message());
+    if message.starts_with("etcdserver: ") || message.starts_with("auth: ") {
+        return message.to_string();
+    }
+
     let closed = connection::why_closed(&status).unwrap_or_default();
     match code {
-        _ if message.starts_with("etcdserver: ") || message.starts_with("auth: ") => {
-            message.to_string()
-        }
         Code::DeadlineExceeded | Code::Cancelled => format!("context deadline exceeded{closed}"),
         _ => format!("rpc error: code = {code:?} desc = {message}{closed}"),
     }

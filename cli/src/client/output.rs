@@ -43,6 +43,7 @@ impl Format {
             }
         })
     }
+
     /// Fails unless the format is `simple` or `table`. Used by commands that have no
     /// machine-readable output.
     pub fn check_text(self) -> CommandResult {
@@ -106,6 +107,7 @@ impl<'a> Renderings<'a> {
             (Format::Protobuf, _) => return Format::refused("protobuf"),
             (Format::Table, _) => return Format::refused("table"),
         }
+
         printer.print()
     }
 }
@@ -129,18 +131,20 @@ impl<M: Message + Name> Printable for M {
         let kind = descriptors()
             .get_message_by_name(&M::full_name())
             .expect("every message has a descriptor");
-        let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice());
+        let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice())
+            .expect("it was just encoded");
+
         let options = SerializeOptions::new()
             .stringify_64_bit_integers(false)
             .use_enum_numbers(true)
             .use_proto_field_name(true);
         let mut text = Vec::new();
         message
-            .expect("it was just encoded")
             .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
             .expect("writing to memory cannot fail");
         String::from_utf8(text).expect("JSON is text")
     }
+
     fn protobuf(&self) -> Vec<u8> {
         self.encode_to_vec()
     }
@@ -172,9 +176,11 @@ impl Printer {
         writeln!(self.out, "{}", terminal::line_for_output(text.to_string()))
             .expect("writing to memory cannot fail");
     }
+
     pub fn table(&mut self, names: &[&str], rows: &[Vec<String>]) {
         self.out.extend(format::table(names, rows).bytes());
     }
+
     fn json(&mut self, text: &str) {
         // Go's JSON encoder escapes these characters, so that its output is safe in HTML.
         let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
@@ -191,6 +197,7 @@ impl Printer {
         }
         self.out.push(b'\n');
     }
+
     pub fn pair(&mut self, kv: &KeyValue) {
         self.bytes(&kv.key);
         self.bytes(&kv.value);
@@ -199,21 +206,27 @@ impl Printer {
     pub fn field(&mut self, name: &str, value: impl Display) {
         self.line(format_args!("\"{name}\" : {value}"));
     }
+
     pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
         self.field(name, go_quote::quote(value.as_ref()));
     }
+
     pub fn id(&mut self, name: &str, id: u64) {
-        match self.is_hex {
-            true => self.field(name, format_args!("{id:x}")),
-            false => self.field(name, id),
+        if self.is_hex {
+            self.field(name, format_args!("{id:x}"));
+        } else {
+            self.field(name, id);
         }
     }
+
     pub fn lease(&mut self, name: &str, id: i64) {
-        match self.is_hex {
-            true => self.field(name, format_args!("{id:016x}")),
-            false => self.field(name, id),
+        if self.is_hex {
+            self.field(name, format_args!("{id:016x}"));
+        } else {
+            self.field(name, id);
         }
     }
+
     pub fn header(&mut self, header: &Option<pb::ResponseHeader>) {
         let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
@@ -223,6 +236,7 @@ impl Printer {
         }
         self.field("RaftTerm", header.raft_term);
     }
+
     pub fn rows(&mut self, (_, rows): &Table<'_>) {
         for row in rows.iter().map(|row| row.join(", ")) {
             let row = if terminal::stdout_is_terminal() {
@@ -233,13 +247,16 @@ impl Printer {
             self.line(format_args!("{row}"));
         }
     }
+
     /// Writes a table with headers on a terminal, and comma-separated rows for scripts.
     pub fn rows_or_table(&mut self, table: &Table<'_>) {
-        match terminal::stdout_is_terminal() {
-            true => self.table(table.0, &table.1),
-            false => self.rows(table),
+        if terminal::stdout_is_terminal() {
+            self.table(table.0, &table.1);
+        } else {
+            self.rows(table);
         }
     }
+
     /// Writes all fields of a key-value pair, with `before` as a prefix of each field name.
     pub fn pair_fields(&mut self, before: &str, kv: &KeyValue) {
         self.quoted(&format!("{before}Key"), &kv.key);
@@ -262,24 +279,29 @@ impl Printer {
     pub fn range(&mut self, reply: &pb::RangeResponse) {
         reply.kvs.iter().for_each(|kv| self.pair(kv));
     }
+
     pub fn range_fields(&mut self, reply: &pb::RangeResponse) {
         self.header(&reply.header);
         reply.kvs.iter().for_each(|kv| self.pair_fields("", kv));
         self.field("More", reply.more);
         self.field("Count", reply.count);
     }
+
     pub fn put(&mut self, reply: &pb::PutResponse) {
         self.line(format_args!("OK"));
         reply.prev_kv.iter().for_each(|kv| self.pair(kv));
     }
+
     pub fn put_fields(&mut self, reply: &pb::PutResponse) {
         self.header(&reply.header);
         reply.prev_kv.iter().for_each(|kv| self.pair_fields("Prev", kv));
     }
+
     pub fn deletion(&mut self, reply: &pb::DeleteRangeResponse) {
         self.line(format_args!("{}", reply.deleted));
         reply.prev_kvs.iter().for_each(|kv| self.pair(kv));
     }
+
     pub fn deletion_fields(&mut self, reply: &pb::DeleteRangeResponse) {
         self.header(&reply.header);
         self.field("Deleted", reply.deleted);

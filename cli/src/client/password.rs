@@ -20,16 +20,17 @@ pub fn ask(prompt: &str, input: Input) -> io::Result<String> {
     if (io::stdin().is_terminal() || input == Input::InUse) && has_terminal() {
         return rpassword::prompt_password(prompt);
     }
+
     let mut line = String::new();
     if io::stdin().read_line(&mut line)? == 0 {
-        return match has_terminal() {
-            true => rpassword::prompt_password(prompt),
-            false => Err(io::Error::other(
-                "cannot ask for a password: there is no terminal and no \
-                 password on standard input",
-            )),
-        };
+        if has_terminal() {
+            return rpassword::prompt_password(prompt);
+        }
+        return Err(io::Error::other(
+            "cannot ask for a password: there is no terminal and no password on standard input",
+        ));
     }
+
     // etcdctl prints its prompt even when the password is piped in, and scripts expect that line.
     writeln!(io::stdout(), "{prompt}")?;
     Ok(line.trim_end_matches(['\r', '\n']).to_string())

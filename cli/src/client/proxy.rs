@@ -28,6 +28,7 @@ impl Proxy {
     pub fn from_environment(target: &SocketAddress) -> Result<Option<Proxy>, String> {
         let read = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let exempt = read("NO_PROXY").or(read("no_proxy")).unwrap_or_default();
+
         match (target, read("HTTPS_PROXY").or(read("https_proxy"))) {
             (SocketAddress::Tcp(target), Some(url)) if !is_exempt(target, &exempt) => {
                 if url.to_ascii_lowercase().starts_with("https://") && url.contains('@') {
@@ -48,6 +49,7 @@ impl Proxy {
         let scheme = if url.contains("://") { "" } else { "http://" };
         let url = Url::parse(&format!("{scheme}{url}")).ok()?;
         let address = format!("{}:{}", url.host_str()?, url.port_or_known_default()?);
+
         // Nothing has validated the zone of an IPv6 address, so it could add a header.
         let target = target.escape_default();
         let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
@@ -56,6 +58,7 @@ impl Proxy {
             let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(&login)));
             request += &format!("Proxy-Authorization: Basic {login}\r\n");
         }
+
         Some(Proxy { address, request: request + "\r\n" })
     }
 
@@ -69,6 +72,7 @@ impl Proxy {
     async fn open_tunnel(&self) -> io::Result<Socket> {
         let mut socket = sockets::dial(&SocketAddress::Tcp(self.address.clone())).await?;
         socket.write_all(self.request.as_bytes()).await?;
+
         // Read single bytes, because the endpoint's own may follow at once.
         let mut response = Vec::new();
         while !response.ends_with(b"\n\r\n") && !response.ends_with(b"\n\n") {
@@ -77,6 +81,7 @@ impl Proxy {
             }
             response.push(socket.read_u8().await?);
         }
+
         let response = String::from_utf8_lossy(&response);
         let status = response.lines().next().unwrap_or_default();
         match status.split(' ').nth(1) {
@@ -92,21 +97,24 @@ fn is_exempt(target: &str, no_proxy: &str) -> bool {
     let (host, port) = split_port(&target);
     let parse = |host: &str| without_zone(host).parse().ok().map(|ip: IpAddr| ip.to_canonical());
     let ip = parse(host);
+
     let matches = |entry: &str| {
         if let Ok(network) = entry.parse::<IpNet>() {
             return ip.is_some_and(|ip| network.contains(&ip));
         }
+
         let (name, only_port) = split_port(entry);
         let is_host = match name.strip_prefix("*.").or(name.strip_prefix('.')) {
             _ if ip.is_some() => parse(name) == ip,
             Some(domain) => host.ends_with(&format!(".{domain}")),
             None => !name.is_empty() && (host == name || host.ends_with(&format!(".{name}"))),
         };
-        entry == "*" || is_host && (only_port.is_empty() || only_port == port)
+        let is_port = only_port.is_empty() || only_port == port;
+        entry == "*" || (is_host && is_port)
     };
-    host == "localhost"
-        || ip.is_some_and(|ip| ip.is_loopback())
-        || no_proxy.to_ascii_lowercase().split(',').map(str::trim).any(matches)
+
+    let is_loopback = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
+    is_loopback || no_proxy.to_ascii_lowercase().split(',').map(str::trim).any(matches)
 }
 
 /// Returns the host without brackets, and the port, which may be empty.

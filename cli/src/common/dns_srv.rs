@@ -25,7 +25,9 @@ pub async fn records(
     service: &str,
 ) -> Result<Vec<Url>, String> {
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
-    let (mut urls, mut failures) = (Vec::new(), Vec::new());
+
+    let mut urls = Vec::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", format!("{kind}-ssl")), ("http", kind.to_string())] {
         let name = format!("_{service}{suffix}._tcp.{}.", domain.trim_end_matches('.'));
         match resolver.lookup(name.as_str(), RecordType::SRV).await {
@@ -40,6 +42,8 @@ pub async fn records(
             Err(error) => failures.push(error.to_string()),
         }
     }
+
+    // A domain needs only one of the two names, so a single failed lookup is no error.
     if urls.is_empty() {
         return Err(format!(
             "error querying DNS SRV records for _{kind}-ssl{suffix}._tcp.{domain} and \
@@ -47,6 +51,7 @@ pub async fn records(
             failures.join("; ")
         ));
     }
+
     urls.sort();
     urls.dedup();
     Ok(urls)

@@ -16,14 +16,15 @@ pub fn human_limit(bytes: u64) -> String {
 /// round only in those (such as 500 MB), and otherwise binary units (MiB). Output for scripts
 /// always uses decimal units (MB).
 pub fn human_size(bytes: u64, quota: u64) -> String {
-    match super::terminal::stdout_is_terminal() && is_binary(quota) {
-        true => binary_bytes(bytes),
-        false => human_bytes(bytes),
+    if super::terminal::stdout_is_terminal() && is_binary(quota) {
+        binary_bytes(bytes)
+    } else {
+        human_bytes(bytes)
     }
 }
 
 fn is_binary(limit: u64) -> bool {
-    limit.is_multiple_of(1 << 20) || limit.is_multiple_of(1 << 10) && !limit.is_multiple_of(1000)
+    limit.is_multiple_of(1 << 20) || (limit.is_multiple_of(1 << 10) && !limit.is_multiple_of(1000))
 }
 
 fn binary_bytes(bytes: u64) -> String {
@@ -31,7 +32,8 @@ fn binary_bytes(bytes: u64) -> String {
     match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
         Some((shift, unit)) => {
             let value = bytes as f64 / (1u64 << shift) as f64;
-            let digits = usize::from(value < 9.95);
+            // From 9.95 on, one decimal would be rounded to 10.0.
+            let digits = if value < 9.95 { 1 } else { 0 };
             format!("{value:.digits$} {unit}")
         }
         None => format!("{bytes} B"),
@@ -42,15 +44,18 @@ fn binary_bytes(bytes: u64) -> String {
 pub fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let escaped = |row: &Vec<String>| row.iter().map(|cell| escape_controls(cell, &[])).collect();
     let rows: &Vec<Vec<String>> = &rows.iter().map(escaped).collect();
+
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([names[column].chars().count()]).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..names.len()).map(width).collect();
+
     let line: String = widths.iter().map(|width| format!("+{}", "-".repeat(width + 2))).collect();
     let line = format!("{line}+\n");
     let headers = names.iter().zip(&widths).map(|(name, width)| format!("| {name:^width$} "));
     let mut out = format!("{line}{}|\n{line}", headers.collect::<String>());
+
     for row in rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("| {cell:>width$} "));
         out.push_str(&format!("{}|\n", cells.collect::<String>()));

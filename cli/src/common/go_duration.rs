@@ -5,16 +5,19 @@ pub fn nanos(text: &str) -> Option<u64> {
     if text == "0" || text == "+0" {
         return Some(0);
     }
+
     let mut total = 0u64;
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest.is_empty() {
         return None;
     }
+
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, after) = rest.split_at(number);
         let unit = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
         let (unit, next) = after.split_at(unit);
+
         let each: u64 = match unit {
             "ns" => 1,
             "us" | "µs" | "μs" => 1_000,
@@ -24,6 +27,7 @@ pub fn nanos(text: &str) -> Option<u64> {
             "h" => 3_600_000_000_000,
             _ => return None,
         };
+
         let (whole, part) = number.split_once('.').unwrap_or((number, ""));
         if whole.is_empty() && part.is_empty() {
             return None;
@@ -34,6 +38,7 @@ pub fn nanos(text: &str) -> Option<u64> {
             // Fractions of a nanosecond are truncated.
             part => (format!("0.{part}").parse::<f64>().ok()? * each as f64) as u64,
         };
+
         total = total.checked_add(whole.checked_mul(each)?)?.checked_add(part)?;
         rest = next;
     }
@@ -44,7 +49,8 @@ pub fn nanos(text: &str) -> Option<u64> {
 /// to mean "off".
 pub fn nanos_or_zero(text: &str) -> Option<u64> {
     match text.strip_prefix('-') {
-        Some(rest) => nanos(rest).filter(|_| !rest.starts_with('+')).map(|_| 0),
+        Some(rest) if rest.starts_with('+') => None,
+        Some(rest) => nanos(rest).map(|_| 0),
         None => nanos(text),
     }
 }

@@ -14,9 +14,12 @@ pub fn integer(text: &str) -> Option<i128> {
         [b'1'..=b'9', ..] => (10, unsigned),
         _ => return None,
     };
+
+    // `from_str_radix` would accept a second sign.
     if digits.ends_with('_') || digits.contains("__") || digits.contains(['+', '-']) {
         return None;
     }
+
     let value = i128::from_str_radix(&digits.replace('_', ""), radix).ok()?;
     Some(if text.starts_with('-') { -value } else { value })
 }
@@ -28,6 +31,7 @@ pub fn yaml_integer(text: &str) -> Option<i128> {
     if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;
     }
+
     let text = text.replace('_', "");
     integer(&text).or_else(|| {
         let value: f64 = text.parse().ok()?;

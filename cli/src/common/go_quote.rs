@@ -63,6 +63,7 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         return raw.split_once('`').map(|(inside, rest)| (inside.into(), rest));
     }
+
     let mut rest = text.strip_prefix('"')?;
     let mut out = Vec::new();
     loop {
@@ -77,12 +78,14 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
                 continue;
             }
         };
+
         rest = &rest[escaped.len_utf8()..];
         let mut number = |digits: usize, radix| {
             let (number, after) = rest.split_at_checked(digits)?;
             rest = after;
             u32::from_str_radix(number, radix).ok()
         };
+
         match escaped {
             'a' => out.push(7),
             'b' => out.push(8),
@@ -112,9 +115,9 @@ pub fn words(line: &str) -> Option<Vec<OsString>> {
     let is_space = |c: char| c.is_ascii_whitespace();
     let mut words = Vec::new();
     let mut rest = line.trim_start_matches(is_space);
+
     while let Some(first) = rest.chars().next() {
-        let word;
-        (word, rest) = match first {
+        let (word, after) = match first {
             '"' | '\'' if !rest[1..].contains(first) => (None, &rest[1..]),
             '"' => unquote(rest).map(|(word, rest)| (Some(word), rest))?,
             '\'' => rest[1..].split_once('\'').map(|(word, rest)| (Some(word.into()), rest))?,
@@ -124,7 +127,7 @@ pub fn words(line: &str) -> Option<Vec<OsString>> {
             }
         };
         words.extend(word.map(OsString::from_vec));
-        rest = rest.trim_start_matches(is_space);
+        rest = after.trim_start_matches(is_space);
     }
     Some(words)
 }

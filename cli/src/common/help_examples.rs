@@ -127,6 +127,7 @@ fn add_to_subcommands(command: Command, tool: &str, path: &str, lines: &[&str]) 
         let bare = path.trim_end();
         let mut lines = lines.to_vec();
         lines.retain(|line| *line == bare || line.starts_with(&path));
+
         let own: String = lines.iter().map(|line| format!("\n  {tool} {line}")).collect();
         let one = if own.is_empty() { one } else { one.after_help(format!("Examples:{own}")) };
         add_to_subcommands(one, tool, &path, &lines)

@@ -62,14 +62,16 @@ const UNSET_IF_EMPTY: [&str; 9] = [
 /// `--name=value` and the positional arguments. Anything unrecognized is passed through for clap to
 /// reject.
 pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
-    let program = usize::from(!tool.is_no_binary_name_set()).min(args.len());
+    let program = if tool.is_no_binary_name_set() { 0 } else { args.len().min(1) };
     let mut out: Vec<OsString> = args.drain(..program).collect();
     let mut path = CommandPath(vec![tool]);
+
     // Expand the abbreviation `h` to `help` as a special case. The loop below expands all other
     // abbreviations, but cannot see `help`, which clap adds only when it starts parsing.
     if let Some(at) = path.next_word(&args).filter(|at| args[*at] == "h") {
         args[at] = "help".into();
     }
+
     while let Some(at) = path.next_word(&args)
         && let Some(command) = path.subcommand(&args[at])
     {
@@ -77,8 +79,10 @@ pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
         out.push(command.get_name().into());
         path.0.push(command);
     }
+
     let name = path.0[1..].iter().map(|command| command.get_name()).collect::<Vec<_>>().join(" ");
     let ignores_arguments = IGNORE_ARGUMENTS.contains(&name.as_str());
+
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         match arg.as_bytes() {
@@ -100,17 +104,28 @@ fn ignore(command: &str, arg: &OsStr) {
 }
 
 fn push(out: &mut Vec<OsString>, name: &str, value: Option<OsString>) {
-    let Some(mut value) = value else { return out.push(format!("--{name}").into()) };
+    let Some(mut value) = value else {
+        out.push(format!("--{name}").into());
+        return;
+    };
+
+    // An empty value also cancels the flag's earlier occurrences, because the last one wins.
     let prefix = format!("--{name}=");
     if value.is_empty() && UNSET_IF_EMPTY.contains(&name) {
-        return out.retain(|earlier| !earlier.as_bytes().starts_with(prefix.as_bytes()));
+        out.retain(|earlier| !earlier.as_bytes().starts_with(prefix.as_bytes()));
+        return;
     }
-    if let Some(text) = value.to_str().filter(|_| INTEGER_FLAGS.contains(&name)) {
+
+    // clap reads only decimal numbers. It also reports a value that is no number at all.
+    if INTEGER_FLAGS.contains(&name)
+        && let Some(text) = value.to_str()
+    {
         if let Some(warning) = go_number::octal_warning(&format!("--{name}"), text) {
             eprintln!("Warning: {warning}");
         }
         value = go_number::integer(text).map_or(value, |number| number.to_string().into());
     }
+
     out.push([OsStr::new(&prefix), &value].into_iter().collect());
 }
 
@@ -157,27 +172,27 @@ impl<'a> CommandPath<'a> {
                 [] | [b'-', ..] => false,
                 _ => return Some(at),
             };
-            at += 1 + usize::from(has_value);
+            at += if has_value { 2 } else { 1 };
         }
     }
 
     /// Returns the subcommand named `word`, or the only subcommand that `word` abbreviates.
     fn subcommand(&self, word: &OsStr) -> Option<&'a Command> {
         let (parent, word) = (self.0.last()?, word.to_str()?);
-        parent.find_subcommand(word).or_else(|| {
-            let begin = parent.get_subcommands().filter(|command| {
-                command
-                    .get_all_aliases()
-                    .chain([command.get_name()])
-                    .any(|name| name.starts_with(word))
-            });
-            let (own, etcd_commands): (Vec<_>, Vec<_>) =
-                begin.partition(|command| OWN_COMMANDS.contains(&command.get_name()));
-            match (&etcd_commands[..], &own[..]) {
-                ([only], _) | ([], [only]) => Some(*only),
-                _ => None,
-            }
-        })
+        if let Some(command) = parent.find_subcommand(word) {
+            return Some(command);
+        }
+
+        let abbreviated = parent.get_subcommands().filter(|command| {
+            command.get_all_aliases().chain([command.get_name()]).any(|name| name.starts_with(word))
+        });
+        let (own, others): (Vec<_>, Vec<_>) =
+            abbreviated.partition(|command| OWN_COMMANDS.contains(&command.get_name()));
+
+        match (&others[..], &own[..]) {
+            ([only], _) | ([], [only]) => Some(*only),
+            _ => None,
+        }
     }
 
     /// Parses one flag argument into (long name, value) pairs. The argument may combine several
@@ -188,6 +203,7 @@ impl<'a> CommandPath<'a> {
         following: &mut impl Iterator<Item = OsString>,
     ) -> Option<Vec<(&'a str, Option<OsString>)>> {
         let owned = |bytes: &[u8]| Some(OsStr::from_bytes(bytes).to_owned());
+
         if let Some(long) = arg.as_bytes().strip_prefix(b"--") {
             let mut parts = long.splitn(2, |byte| *byte == b'=');
             let flag = self.long(parts.next()?)?;
@@ -198,7 +214,9 @@ impl<'a> CommandPath<'a> {
             };
             return Some(vec![(flag.get_long()?, value)]);
         }
-        let (mut flags, mut letters) = (Vec::new(), &arg.as_bytes()[1..]);
+
+        let mut flags = Vec::new();
+        let mut letters = &arg.as_bytes()[1..];
         while let [letter, rest @ ..] = letters {
             let flag = self.short(*letter)?;
             let value = match rest {
@@ -207,6 +225,8 @@ impl<'a> CommandPath<'a> {
                 _ if needs_value(flag) => owned(rest),
                 _ => None,
             };
+
+            // A value takes up the rest of the argument.
             letters = if value.is_some() { &[] } else { rest };
             flags.push((flag.get_long()?, value));
         }

@@ -14,23 +14,29 @@ pub fn parse_command_line<T: FromArgMatches>(
     tool: clap::Command,
     args: Vec<OsString>,
 ) -> Result<T, Exit> {
-    let words = || args.iter().filter_map(|word| word.to_str());
-    let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
-    parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
-        // As in etcd's tools, a missing subcommand prints the help and succeeds.
-        _ if !error.use_stderr()
-            || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand =>
-        {
-            Exit::print(error.to_string())
-        }
-        _ if error.kind() == ErrorKind::MissingSubcommand => {
-            Exit::print(at().clone().render_help().to_string())
-        }
-        Some(typed) if error.kind() == ErrorKind::InvalidSubcommand => {
-            let at = at();
-            let (typed, known) =
-                (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
-            let (name, suggestion) = (at.get_name(), suggestion(&typed, known));
+    let error = match parse_as(tool.clone(), &args) {
+        Ok(parsed) => return Ok(parsed),
+        Err(error) => error,
+    };
+
+    // As in etcd's tools, a missing subcommand prints the help and succeeds.
+    let is_help =
+        !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
+    if is_help {
+        return Err(Exit::print(error.to_string()));
+    }
+
+    let words = args.iter().filter_map(|word| word.to_str());
+    let command =
+        words.fold(&tool, |command, word| command.find_subcommand(word).unwrap_or(command));
+
+    Err(match (error.kind(), error.get(ContextKind::InvalidSubcommand)) {
+        (ErrorKind::MissingSubcommand, _) => Exit::print(command.clone().render_help().to_string()),
+        (ErrorKind::InvalidSubcommand, Some(typed)) => {
+            let typed = typed.to_string();
+            let name = command.get_name();
+            let suggestion =
+                suggestion(&typed, command.get_subcommands().map(|one| one.get_name()));
             Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{suggestion}\n"))
         }
         _ => Exit::fail(1, shortened(&error.to_string())),
@@ -46,12 +52,13 @@ pub fn parse_as<T: FromArgMatches>(
     fn with_values(command: clap::Command) -> clap::Command {
         let names: Vec<String> =
             command.get_subcommands().map(|one| one.get_name().to_string()).collect();
+
         // An empty variable counts as unset, as in etcdctl.
         let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
-        let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
-            true => arg.env(Resettable::Reset),
-            false => arg,
+        let command = command.mut_args(|arg| {
+            if arg.get_env().is_some_and(is_empty) { arg.env(Resettable::Reset) } else { arg }
         });
+
         let command = command.mut_args(|arg| match arg.get_action() {
             ArgAction::SetTrue => arg
                 .action(ArgAction::Set)
@@ -71,8 +78,10 @@ pub fn parse_as<T: FromArgMatches>(
             }
             _ => arg,
         });
+
         names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
     }
+
     let args = normalize_args::normalize(&command, args.into_iter().map(Into::into).collect());
     T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
 }

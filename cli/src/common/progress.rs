@@ -63,18 +63,25 @@ impl Progress {
         bar.set_style(
             ProgressStyle::with_template("{bar:24} {wide_msg}").expect("the template is valid"),
         );
-        let ((end, ended), shown) = (mpsc::channel(), bar.clone());
+
+        // Nothing is ever sent. Dropping `end` wakes the thread and stops it.
+        let (end, ended) = mpsc::channel();
+        let shown = bar.clone();
         let report = move || {
             let mut due = INITIAL_DELAY;
             while ended.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if let Unit::Reading(before) = unit {
                     shown.set_position(read_bytes().saturating_sub(before));
                 }
+
                 let took = shown.elapsed();
                 let line =
                     format!("{what}: {}", line(unit, shown.position(), shown.length(), took));
+
                 if took >= due && shown.is_hidden() {
                     due = took + REPORT_INTERVAL;
+
+                    // The bar stays hidden if standard error is not a terminal.
                     shown.set_draw_target(ProgressDrawTarget::stderr());
                     match (shown.is_hidden(), tracing::dispatcher::has_been_set()) {
                         // If a logger is installed, as in the server, log the progress line so that
@@ -84,9 +91,11 @@ impl Progress {
                         (false, _) => {}
                     }
                 }
+
                 shown.set_message(line);
             }
         };
+
         let reporter = std::thread::Builder::new().spawn(report).ok().map(|thread| (end, thread));
         Progress { bar, reporter }
     }
@@ -106,15 +115,21 @@ fn line(unit: Unit, done: u64, total: Option<u64>, took: Duration) -> String {
         Unit::Steps => amount.to_string(),
         Unit::Bytes | Unit::Reading(_) => HumanBytes(amount).to_string(),
     };
+
+    if done == 0 {
+        return format!("waiting for {} s", took.as_secs());
+    }
+
     let rate = done as f64 / took.as_secs_f64();
-    let (so_far, each) = (amount(done), amount(rate.round() as u64));
-    match total.filter(|total| *total >= done) {
-        _ if done == 0 => format!("waiting for {} s", took.as_secs()),
-        Some(total) => {
-            let (left, total) = ((total - done) as f64 / rate, amount(total));
-            format!("{so_far} of {total}, {each}/s, {left:.0} s left")
+    let so_far = amount(done);
+    let each = amount(rate.round() as u64);
+
+    match total {
+        Some(total) if total >= done => {
+            let left = (total - done) as f64 / rate;
+            format!("{so_far} of {}, {each}/s, {left:.0} s left", amount(total))
         }
-        None => format!("{so_far}, {each}/s"),
+        _ => format!("{so_far}, {each}/s"),
     }
 }
 

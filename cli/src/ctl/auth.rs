@@ -130,6 +130,7 @@ pub enum Role {
 fn one<'a>(args: &'a [String], usage: &str) -> Result<&'a String, Failure> {
     if let [one] = args { Ok(one) } else { Err(Failure::usage(usage)) }
 }
+
 fn two<'a>(args: &'a [String], usage: &str) -> Result<(&'a String, &'a String), Failure> {
     if let [a, b] = args { Ok((a, b)) } else { Err(Failure::usage(usage)) }
 }
@@ -169,18 +170,19 @@ impl Auth {
 
 /// Enables authentication. If the root user lacks the root role, grants that role first.
 async fn enable(client: &mut AuthClient<ClientChannel>) -> CommandResult {
-    let enabled = client.auth_enable(pb::AuthEnableRequest {}).await;
-    if let Err(status) = enabled {
-        if !status.message().contains("root user does not have root role") {
-            return Err(status.into());
-        }
-        let [user, role, name] = ["root"; 3].map(str::to_string);
-        // Ignore a failure to add the root role: the role may already exist, even though the root
-        // user does not have it.
-        let _ = client.role_add(pb::AuthRoleAddRequest { name }).await;
-        client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
-        client.auth_enable(pb::AuthEnableRequest {}).await?;
+    match client.auth_enable(pb::AuthEnableRequest {}).await {
+        Ok(_) => return Ok(()),
+        Err(status) if status.message().contains("root user does not have root role") => {}
+        Err(status) => return Err(status.into()),
     }
+
+    // Ignore a failure to add the root role: the role may already exist, even though the root user
+    // does not have it.
+    let _ = client.role_add(pb::AuthRoleAddRequest { name: "root".into() }).await;
+
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    client.user_grant_role(grant).await?;
+    client.auth_enable(pb::AuthEnableRequest {}).await?;
     Ok(())
 }
 
@@ -192,6 +194,7 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
         std::io::stdin().read_line(&mut line)?;
         return Ok(line.trim().to_string());
     }
+
     let ask = |prompt: String| {
         password::ask(&prompt, Input::Free)
             .map_err(|error| Failure::usage(format!("failed to ask password: {error}")))
@@ -200,10 +203,12 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     if password.is_empty() {
         return Err(Failure::usage("empty password"));
     }
-    match ask(format!("Type password of {name} again for confirmation: "))? == password {
-        true => Ok(password),
-        false => Err(Failure::usage("given passwords are different")),
+
+    let confirmation = ask(format!("Type password of {name} again for confirmation: "))?;
+    if confirmation != password {
+        return Err(Failure::usage("given passwords are different"));
     }
+    Ok(password)
 }
 
 impl User {
@@ -220,13 +225,12 @@ impl User {
                     Some((name, password)) => (name.to_string(), password.to_string()),
                     None => (argument.clone(), new_password(argument, *interactive)?),
                 };
-                let options = Some(UserAddOptions { no_password: *no_password });
-                let hashed_password = String::new();
+
                 let request = pb::AuthUserAddRequest {
                     name: name.clone(),
                     password,
-                    options,
-                    hashed_password,
+                    options: Some(UserAddOptions { no_password: *no_password }),
+                    hashed_password: String::new(),
                 };
                 let reply = ctl.auth().await?.user_add(request).await?.into_inner();
                 ctl.print_ack(&reply, format_args!("User {name} created"))
@@ -242,6 +246,7 @@ impl User {
                 let mut client = ctl.auth().await?;
                 let request = pb::AuthUserGetRequest { name: name.clone() };
                 let reply = client.user_get(request).await?.into_inner();
+
                 if !detail {
                     return ctl.print(&Renderings::of(&reply, &|out| {
                         let roles: String =
@@ -250,6 +255,7 @@ impl User {
                         out.line(format_args!("Roles:{roles}"));
                     }));
                 }
+
                 say!("User: {name}");
                 for role in &reply.roles {
                     say!("");
@@ -330,10 +336,13 @@ impl Role {
                 })
             }
             Role::GrantPermission { args, prefix, from_key } => {
-                let [role, kind, range @ ..] = &args[..] else { return Err(grant_usage()) };
-                if range.is_empty() {
-                    return Err(grant_usage());
-                }
+                let usage = "role grant command requires role name, permission type, and key \
+                             [endkey] as its argument";
+                let (role, kind, range) = match &args[..] {
+                    [role, kind, range @ ..] if !range.is_empty() => (role, kind, range),
+                    _ => return Err(Failure::usage(usage)),
+                };
+
                 let perm_type = match kind.to_string().to_uppercase().as_str() {
                     "READ" => Type::Read,
                     "WRITE" => Type::Write,
@@ -341,24 +350,32 @@ impl Role {
                     _ => return Err(Failure::usage(format!("invalid permission type: {kind}"))),
                 };
                 let (key, range_end) = permitted(range, *prefix, *from_key)?;
-                let (perm_type, key, range_end) = (perm_type as i32, key.into(), range_end.into());
-                let perm = Some(Permission { perm_type, key, range_end });
+
+                let perm = Some(Permission {
+                    perm_type: perm_type as i32,
+                    key: key.into(),
+                    range_end: range_end.into(),
+                });
                 let request = pb::AuthRoleGrantPermissionRequest { name: role.to_string(), perm };
                 let reply = ctl.auth().await?.role_grant_permission(request).await?.into_inner();
                 ctl.print_ack(&reply, format_args!("Role {role} updated"))
             }
             Role::RevokePermission { args, prefix, from_key } => {
-                let [role, range @ ..] = &args[..] else { return Err(revoke_usage()) };
-                if range.is_empty() {
-                    return Err(revoke_usage());
-                }
+                let usage = "role revoke-permission command requires role name and key [endkey] \
+                             as its argument";
+                let (role, range) = match &args[..] {
+                    [role, range @ ..] if !range.is_empty() => (role, range),
+                    _ => return Err(Failure::usage(usage)),
+                };
                 let (key, end) = permitted(range, *prefix, *from_key)?;
+
                 let request = pb::AuthRoleRevokePermissionRequest {
                     role: role.to_string(),
                     key: key.into(),
                     range_end: end.clone().into(),
                 };
                 let reply = ctl.auth().await?.role_revoke_permission(request).await?.into_inner();
+
                 let key = &range[0];
                 let what = match &end[..] {
                     [] => format!("key {key}"),
@@ -374,17 +391,6 @@ impl Role {
     }
 }
 
-fn grant_usage() -> Failure {
-    Failure::usage(
-        "role grant command requires role name, permission type, and key [endkey] as its argument",
-    )
-}
-fn revoke_usage() -> Failure {
-    Failure::usage(
-        "role revoke-permission command requires role name and key [endkey] as its argument",
-    )
-}
-
 /// Returns the key and range end of a permission. The range end is empty for a single key.
 fn permitted(
     args: &[ByteArg],
@@ -394,12 +400,15 @@ fn permitted(
     if prefix && from_key {
         return Err(Failure::usage("--from-key and --prefix flags are mutually exclusive"));
     }
+
+    // Keys cannot be empty, so start at the smallest possible key.
     let key = args[0].0.clone();
+    if key.is_empty() {
+        let end = if prefix || from_key { vec![0] } else { Vec::new() };
+        return Ok((vec![0], end));
+    }
+
     let end = match args.get(1) {
-        // Keys cannot be empty, so start at the smallest possible key.
-        _ if key.is_empty() => {
-            return Ok((vec![0], if prefix || from_key { vec![0] } else { Vec::new() }));
-        }
         Some(_) if prefix => {
             return Err(Failure::usage("unexpected endkey argument with --prefix flag"));
         }
@@ -417,15 +426,18 @@ fn permitted(
 async fn get_role(ctl: &Ctl, client: &mut AuthClient<ClientChannel>, role: &str) -> CommandResult {
     let request = pb::AuthRoleGetRequest { role: role.to_string() };
     let reply = client.role_get(request).await?.into_inner();
+
     let granted = |out: &mut Printer, kinds: [Type; 2]| {
         for perm in &reply.perm {
             if !kinds.map(|kind| kind as i32).contains(&perm.perm_type) {
                 continue;
             }
+
             let [key, end] =
                 [&perm.key, &perm.range_end].map(|bytes| String::from_utf8_lossy(bytes));
             let is_prefix = !key.is_empty() && prefix_end(&perm.key)[..] == perm.range_end[..];
             let prefix = if is_prefix { format!(" (prefix {key})") } else { String::new() };
+
             match end.as_ref() {
                 "" => out.line(format_args!("\t{key}")),
                 "\0" => out.line(format_args!("\t[{key}, <open ended>{prefix}")),
@@ -433,6 +445,7 @@ async fn get_role(ctl: &Ctl, client: &mut AuthClient<ClientChannel>, role: &str)
             }
         }
     };
+
     // The root role has full access without any explicit permission.
     let is_all = role == "root" && reply.perm.is_empty();
     ctl.print(&Renderings {
@@ -449,9 +462,10 @@ async fn get_role(ctl: &Ctl, client: &mut AuthClient<ClientChannel>, role: &str)
             out.line(format_args!("Role {role}"));
             for (what, kind) in [("Read", Type::Read), ("Write", Type::Write)] {
                 out.line(format_args!("KV {what}:"));
-                match is_all {
-                    true => out.line(format_args!("\t[, <open ended>")),
-                    false => granted(out, [kind, Type::Readwrite]),
+                if is_all {
+                    out.line(format_args!("\t[, <open ended>"));
+                } else {
+                    granted(out, [kind, Type::Readwrite]);
                 }
             }
         })

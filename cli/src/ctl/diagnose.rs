@@ -36,18 +36,22 @@ impl Diagnose {
             tokio::time::sleep(ctl.connection.scaled(ELECTION_WAIT)).await;
             survey = ctl.survey(Detail::Full).await?;
         }
+
         let mut found = Diagnosis::of(&survey.endpoints, ctl.connection.named_keyspace());
+
+        // Members can disagree during an upgrade. Use the view of the one that reaches the most
+        // members, and among those, of the one that supports the highest cluster version.
         let versions = survey.endpoints.iter().filter_map(|report| report.upgrade.as_ref());
         let versions = versions.max_by_key(|status| {
-            (
-                status.members.iter().filter(|member| member.connected).count(),
-                status.supported_version,
-            )
+            let connected = status.members.iter().filter(|member| member.connected).count();
+            (connected, status.supported_version)
         });
         if let Some(status) = versions {
-            let (releases, summary) = (upgrade::releases(status), upgrade::summary(status));
+            let releases = upgrade::releases(status);
+            let summary = upgrade::summary(status);
             found.notes.insert(0, format!("Releases: {releases}. {summary}"));
         }
+
         let members = survey.endpoints.len();
         let text = text(members, &found.problems, &found.notes);
         if ctl.format == Format::Json {
@@ -58,6 +62,7 @@ impl Diagnose {
         } else {
             super::say_lines(&text)?;
         }
+
         if let Some(file) = &self.report {
             write_report(file, &text, &survey).map_err(|error| {
                 Failure::new(super::IO, format!("cannot write {}: {error}", file.display()))
@@ -66,6 +71,7 @@ impl Diagnose {
                 say!("report written to {}", file.display());
             }
         }
+
         if found.problems.is_empty() { Ok(()) } else { Err(Failure::silent(1)) }
     }
 }
@@ -79,6 +85,7 @@ fn text(members: usize, found: &[Finding], notes: &[String]) -> String {
         let noun = if members == 1 { "member" } else { "members" };
         lines.push(format!("{members} {noun}, no problems found"));
     }
+
     lines.iter().chain(notes).map(|line| one_line(line)).collect::<Vec<_>>().join("\n")
 }
 

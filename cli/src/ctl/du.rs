@@ -37,7 +37,6 @@ struct Used {
 
 impl Du {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        let is_json = matches!(ctl.format, Format::Json);
         let mut by_name: BTreeMap<Vec<u8>, Used> = BTreeMap::new();
         let mut pages = Pages::new(ctl, "du", self.prefix.clone()).await?;
         while let Some(page) = pages.next().await? {
@@ -47,31 +46,44 @@ impl Du {
                 used.bytes += (kv.key.len() + kv.value.len()) as u64;
             }
         }
-        let text = |name: &[u8]| match is_json {
-            true => String::from_utf8_lossy(name).into_owned(),
-            false if name.len() > SHOWN_BYTES => shown(&name[..SHOWN_BYTES], ctl.hex) + "...",
-            false => shown(name, ctl.hex),
+
+        let is_json = ctl.format == Format::Json;
+        let text = |name: &[u8]| {
+            if is_json {
+                String::from_utf8_lossy(name).into_owned()
+            } else if name.len() > SHOWN_BYTES {
+                shown(&name[..SHOWN_BYTES], ctl.hex) + "..."
+            } else {
+                shown(name, ctl.hex)
+            }
         };
         let mut all: Vec<(String, Used)> =
             by_name.into_iter().map(|(name, used)| (text(&name), used)).collect();
         all.sort_by_key(|(_, used)| std::cmp::Reverse(used.bytes));
+
+        // The total includes the prefixes that are not shown.
         let total = all.iter().fold(Used::default(), |sum, (_, used)| Used {
             keys: sum.keys + used.keys,
             bytes: sum.bytes + used.bytes,
         });
         let others = all.len().saturating_sub(self.top);
         all.truncate(self.top);
+
         if is_json {
-            let prefixes = all
+            let prefixes: Vec<_> = all
                 .iter()
-                .map(|(name, it)| json!({"prefix": name, "keys": it.keys, "bytes": it.bytes}));
-            let (prefixes, Used { keys, bytes }) = (prefixes.collect::<Vec<_>>(), total);
-            say!(
-                "{}",
-                json!({"revision": pages.revision, "keys": keys, "bytes": bytes, "prefixes": prefixes})
-            );
+                .map(|(name, it)| json!({"prefix": name, "keys": it.keys, "bytes": it.bytes}))
+                .collect();
+            let report = json!({
+                "revision": pages.revision,
+                "keys": total.keys,
+                "bytes": total.bytes,
+                "prefixes": prefixes,
+            });
+            say!("{report}");
             return Ok(());
         }
+
         all.push((format!("total at revision {}", pages.revision), total));
         let row = |(name, used): &(String, Used)| {
             let share = used.bytes * 100 / total.bytes.max(1);
@@ -80,6 +92,7 @@ impl Du {
         };
         let rows: Vec<Vec<String>> = all.iter().map(row).collect();
         super::say_lines(table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end())?;
+
         if others > 0 {
             say!("{others} more prefixes are not shown; raise --top to see them");
         }
@@ -90,6 +103,7 @@ impl Du {
     /// the next `depth` path levels. If the key has no further levels, returns the whole key.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let delimiter = self.delimiter.to_string().into_bytes();
+
         // Start the search for delimiters one byte past the end of the prefix. A delimiter right
         // after the prefix, such as the first `/` of `/a/b`, would produce an empty path level.
         let ends =
@@ -105,8 +119,10 @@ fn shown(name: &[u8], is_hex: bool) -> String {
     if is_hex {
         return go_quote::escape_all(name);
     }
+
     let quoted = go_quote::quote(name);
-    if quoted.len() == name.len() + 2 { quoted[1..=name.len()].to_string() } else { quoted }
+    let has_escapes = quoted.len() != name.len() + 2;
+    if has_escapes { quoted } else { quoted[1..=name.len()].to_string() }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The `endpoint` commands, which report each member's health, status or hash.
 
+use super::connection::Connection;
 use super::output::{Printable as _, Renderings, Table, json_text, list, object};
 use super::{ClientChannel, CommandResult, Ctl, Failure};
 use crate::common::format::human_bytes;
@@ -65,6 +66,28 @@ struct Health {
     error: String,
 }
 
+/// Returns why the member at `endpoint` is unhealthy, if it is.
+async fn check_health(connection: &Connection, endpoint: &str) -> Result<(), String> {
+    let member = connection.channel(endpoint).await?;
+
+    // The key need not exist. The linearizable read only proves that a quorum responds.
+    let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
+    if let Err(status) = KvClient::new(member.clone()).range(request).await
+        && status.code() != Code::PermissionDenied
+    {
+        return Err(super::text(status));
+    }
+
+    let reply = MaintenanceClient::new(member).alarm(pb::AlarmRequest::default()).await;
+    let alarms = reply.map_err(|_| "Unable to fetch the alarm list")?.into_inner().alarms;
+    if alarms.is_empty() {
+        return Ok(());
+    }
+
+    let names: String = alarms.iter().map(|one| alarm_name(one.alarm) + " ").collect();
+    Err(format!("Active Alarm(s): {names}"))
+}
+
 async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
     // Check the endpoints concurrently, because each unreachable one takes a full timeout.
     let mut checks = JoinSet::new();
@@ -72,33 +95,15 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
         let connection = ctl.connection.clone();
         checks.spawn(async move {
             let begun = Instant::now();
-            let answer = async {
-                let member = connection.channel(&endpoint).await.map_err(|failure| failure.text)?;
-                // The key need not exist. The linearizable read only proves that a quorum responds.
-                let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-                match KvClient::new(member.clone()).range(request).await {
-                    Err(status) if status.code() != Code::PermissionDenied => {
-                        return Err(super::text(status));
-                    }
-                    _ => {}
-                }
-                let alarms =
-                    MaintenanceClient::new(member).alarm(pb::AlarmRequest::default()).await;
-                let alarms = alarms.map_err(|_| "Unable to fetch the alarm list")?.into_inner();
-                let names = alarms.alarms.iter().map(|one| alarm_name(one.alarm) + " ");
-                let names: String = names.collect();
-                match names.is_empty() {
-                    true => Ok(()),
-                    false => Err(format!("Active Alarm(s): {names}")),
-                }
-            };
-            let error = answer.await.err().unwrap_or_default();
+            let error = check_health(&connection, &endpoint).await.err().unwrap_or_default();
             (at, Health { took: format!("{:?}", begun.elapsed()), endpoint, error })
         });
     }
+
     let mut results = checks.join_all().await;
     results.sort_by_key(|(at, _)| *at);
     let results: Vec<Health> = results.into_iter().map(|(_, health)| health).collect();
+
     let row = |one: &Health| {
         let is_healthy = one.error.is_empty().to_string();
         vec![one.endpoint.clone(), is_healthy, one.took.clone(), one.error.clone()]
@@ -109,20 +114,22 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
             ("health", one.error.is_empty().to_string()),
             ("took", json_text(&one.took)),
         ];
-        all.extend((!one.error.is_empty()).then(|| ("error", json_text(&one.error))));
+        if !one.error.is_empty() {
+            all.push(("error", json_text(&one.error)));
+        }
         object(&all)
     };
+
     let names = ["ENDPOINT", "HEALTH", "TOOK", "ERROR"];
     ctl.print(&Renderings {
         simple: &|out| {
             for Health { endpoint, took, error } in &results {
-                match error.is_empty() {
-                    true => out.line(format_args!(
+                if error.is_empty() {
+                    out.line(format_args!(
                         "{endpoint} is healthy: successfully committed proposal: took = {took}"
-                    )),
-                    false => {
-                        eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}")
-                    }
+                    ));
+                } else {
+                    eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
                 }
             }
         },
@@ -139,10 +146,11 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
         table: Some(&(&names, results.iter().map(row).collect())),
         ..Default::default()
     })?;
-    match results.iter().all(|one| one.error.is_empty()) {
-        true => Ok(()),
-        false => Err(Failure::new(1, "unhealthy cluster")),
+
+    if results.iter().any(|one| !one.error.is_empty()) {
+        return Err(Failure::new(1, "unhealthy cluster"));
     }
+    Ok(())
 }
 
 pub fn alarm_name(alarm: i32) -> String {
@@ -177,6 +185,7 @@ fn status(
             downgrade.enabled.to_string(),
         ]
     };
+
     let names = [
         "ENDPOINT",
         "ID",
@@ -196,6 +205,7 @@ fn status(
         "DOWNGRADE ENABLED",
     ];
     let table: Table<'_> = (&names, results.iter().map(row).collect());
+
     let json = |(endpoint, status): &(String, pb::StatusResponse)| {
         object(&[("Endpoint", json_text(endpoint)), ("Status", status.json())])
     };
@@ -226,6 +236,7 @@ fn status(
         table: Some(&table),
         ..Default::default()
     })?;
+
     failed.map_or(Ok(()), |failure| Err(Failure::silent(failure.code)))
 }
 
@@ -238,6 +249,7 @@ fn hashes(
     };
     let table: Table<'_> =
         (&["ENDPOINT", "HASH", "HASH REVISION"], results.iter().map(row).collect());
+
     let json = |(endpoint, reply): &(String, pb::HashKvResponse)| {
         object(&[("Endpoint", json_text(endpoint)), ("HashKV", reply.json())])
     };
@@ -256,6 +268,7 @@ fn hashes(
         table: Some(&table),
         ..Default::default()
     })?;
+
     failed.map_or(Ok(()), Err)
 }
 
@@ -265,17 +278,15 @@ impl Ctl {
         if !all {
             return self.connection.resolve_endpoints().await;
         }
+
         let request = pb::MemberListRequest { linearizable: true };
         let members = self.cluster().await?.member_list(request).await.map_err(|status| {
             let why = super::text(status);
             format!("failed to fetch endpoints from etcd cluster member list: {why}")
         })?;
-        Ok(members
-            .into_inner()
-            .members
-            .into_iter()
-            .flat_map(|member| member.client_ur_ls)
-            .collect())
+
+        let members = members.into_inner().members;
+        Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
     }
 
     /// Calls each endpoint in turn and prints every failure. Returns the responses and the last
@@ -286,7 +297,9 @@ impl Ctl {
         what: &str,
         call: impl AsyncFn(MaintenanceClient<ClientChannel>) -> Result<tonic::Response<T>, Status>,
     ) -> (Vec<(String, T)>, Option<Failure>) {
-        let (mut results, mut failed) = (Vec::new(), None);
+        let mut results = Vec::new();
+        let mut failed = None;
+
         for endpoint in endpoints {
             let answer = match self.channel(endpoint).await {
                 Ok(member) => call(MaintenanceClient::new(member)).await.map_err(Failure::from),
@@ -300,6 +313,7 @@ impl Ctl {
                 }
             }
         }
+
         (results, failed)
     }
 }

@@ -33,10 +33,10 @@ impl History {
         if self.key.0.is_empty() {
             return Err(Failure::usage("history needs a key"));
         }
-        let (mut watches, mut has_history) = (Watches::new(ctl), false);
-        let is_json = ctl.format == Format::Json;
+
         // For JSON output, collect the events here, and print them as one object at the end.
-        let (mut events, mut compact_revision) = (Vec::new(), 0);
+        let is_json = ctl.format == Format::Json;
+        let mut events = Vec::new();
         let mut needs_header = !is_json && crate::common::terminal::stdout_is_terminal();
         let mut report = |kind: &str, kv: &KeyValue| -> CommandResult {
             if std::mem::take(&mut needs_header) {
@@ -51,18 +51,25 @@ impl History {
                 _ => self.say(kv),
             }
         };
+
         let from = |start_revision| pb::WatchCreateRequest {
             key: self.key.0.clone().into(),
             start_revision,
             ..Default::default()
         };
+        let mut watches = Watches::new(ctl);
         watches.add(from(1));
+
         // Open the watch stream before the loop. `watches.next()` could open it too, but the loop
         // drops that future on every timer tick, which would cancel the connection attempt.
         watches.open().await?;
+
         // Send progress requests to detect the end of the history. The server answers a progress
         // request only after it has sent all past events.
         let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
+
+        let mut has_history = false;
+        let mut compact_revision = 0;
         loop {
             let response = biased_select! {
                 response = watches.next() => response?,
@@ -72,34 +79,41 @@ impl History {
                 },
             };
             has_history |= response.compact_revision > 0 || !response.events.is_empty();
+
             if response.compact_revision > 0 {
                 compact_revision = response.compact_revision;
                 if !is_json {
                     say!("revisions before {compact_revision} are compacted");
                 }
-                let (key, revision) = (self.key.0.clone().into(), response.compact_revision);
-                let then = pb::RangeRequest { key, revision, ..Default::default() };
-                let then = ctl
-                    .call_kv(then, async |kv, request| kv.range(request).await)
-                    .await?
-                    .into_inner();
+
+                let request = pb::RangeRequest {
+                    key: self.key.0.clone().into(),
+                    revision: compact_revision,
+                    ..Default::default()
+                };
+                let oldest =
+                    ctl.call_kv(request, async |kv, request| kv.range(request).await).await?;
+
                 // The watch is about to restart at the compact revision, so it will miss any
                 // earlier write. If the key's value at that revision came from an earlier write,
                 // report it here.
-                then.kvs
-                    .iter()
-                    .filter(|kv| kv.mod_revision < revision)
-                    .try_for_each(|kv| report("PUT", kv))?;
-                watches.add(from(response.compact_revision));
+                for kv in &oldest.get_ref().kvs {
+                    if kv.mod_revision < compact_revision {
+                        report("PUT", kv)?;
+                    }
+                }
+                watches.add(from(compact_revision));
             } else if response.canceled {
                 return Err(Failure::new(1, response.cancel_reason));
             } else if response.events.is_empty() {
                 break;
             }
+
             for event in &response.events {
                 report(kind(event), &event.kv.clone().unwrap_or_default())?;
             }
         }
+
         if !has_history {
             return Err(format!("key {} has never existed", go_quote::quote(&self.key.0)).into());
         }
@@ -116,11 +130,13 @@ impl History {
     }
 
     fn say(&self, kv: &KeyValue) -> CommandResult {
-        let (revision, version, length) = (kv.mod_revision, kv.version, kv.value.len());
+        let KeyValue { mod_revision, version, value, .. } = kv;
+        let length = value.len();
         let shown = if self.full { length } else { length.min(SHOWN_BYTES) };
-        let (value, more) =
-            (go_quote::quote(&kv.value[..shown]), if shown < length { "..." } else { "" });
-        say!("{revision:>12}  version {version}, {length} B: {value}{more}");
+
+        let value = go_quote::quote(&value[..shown]);
+        let more = if shown < length { "..." } else { "" };
+        say!("{mod_revision:>12}  version {version}, {length} B: {value}{more}");
         Ok(())
     }
 }

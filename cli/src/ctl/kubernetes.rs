@@ -6,7 +6,7 @@
 //! Fields that are newer than the schema are omitted from the output.
 
 use super::{CommandResult, Failure};
-use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::ValueEnum;
 use flate2::read::GzDecoder;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -76,6 +76,7 @@ impl Form {
                 metadata.retain(|name, _| !SERVER_METADATA_FIELDS.contains(&name.as_str()));
             }
         }
+
         let text = match (self, std::str::from_utf8(&kv.value)) {
             // The stored JSON contains an integer so large that the parser rounded it. Print the
             // original text instead of the parsed `value`. This also works for YAML output, because
@@ -84,6 +85,7 @@ impl Form {
             (Form::Json, _) => format!("{value:#}"),
             _ => yaml_text(&value),
         };
+
         // Escape DEL and the C1 control characters, which JSON leaves unescaped but terminals
         // interpret. They can occur only inside quoted strings, so a `\u` escape is always valid.
         let escaped = |c: char| match c {
@@ -114,6 +116,7 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
             "the value is encrypted at rest; only the Kubernetes API server can decrypt it",
         );
     }
+
     let mut value = match value.strip_prefix(PROTOBUF) {
         Some(stored) => object(stored).ok_or(
             "cannot decode the Kubernetes object: this version of quorate does not know its kind \
@@ -125,6 +128,7 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
             _ => return Err("the value is neither text nor a Kubernetes object"),
         },
     };
+
     if value.get("apiVersion").is_some()
         && let Some(Value::Object(metadata)) = value.get_mut("metadata")
     {
@@ -174,6 +178,7 @@ fn bytes_of(wire: &[u8], number: u32) -> Option<&[u8]> {
         None => Some(&[]),
     }
 }
+
 /// Returns the last value of the integer field with this field `number` in the protobuf message
 /// `wire`. Returns 0 if the field is absent, and `None` if it is malformed.
 fn number_of(wire: &[u8], number: u32) -> Option<i64> {
@@ -195,6 +200,7 @@ fn object(stored: &[u8]) -> Option<Value> {
     let (type_meta, raw) = (bytes_of(stored, 1)?, bytes_of(stored, 2)?);
     let (version, kind) = (text(bytes_of(type_meta, 1)?), text(bytes_of(type_meta, 2)?));
     let at = SCHEMA["kinds"].get(format!("{}/{}", version.as_str()?, kind.as_str()?))?.as_u64()?;
+
     let mut object = Map::from_iter([("apiVersion".into(), version), ("kind".into(), kind)]);
     message(usize::try_from(at).ok()?, raw, &mut object, 0)?;
     Some(Value::Object(object))
@@ -203,11 +209,20 @@ fn object(stored: &[u8]) -> Option<Value> {
 /// Decodes the protobuf message `wire`, and adds its fields to `into`. `at` is the index of the
 /// message's type in the schema.
 fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) -> Option<()> {
-    let fields = SCHEMA["types"][at].as_array().filter(|_| depth < DEPTH_MAX)?;
+    if depth >= DEPTH_MAX {
+        return None;
+    }
+
+    // Each field in the schema is a list: its number, name and kind, and whether zero is omitted.
+    let fields = SCHEMA["types"][at].as_array()?;
     for (number, part) in wire_fields(wire)? {
         let Some(field) = fields.iter().find(|field| field[0] == number) else { continue };
         let (name, kind) = (field[1].as_str()?, field[2].as_str()?);
-        if let (true, WireValue::Bytes(inner)) = (name.is_empty(), part) {
+
+        if name.is_empty()
+            && let WireValue::Bytes(inner) = part
+        {
+            // A field without a name is inlined: its own fields belong to this object.
             message(kind.parse().ok()?, inner, into, depth + 1)?;
         } else if let Some(kind) = kind.strip_prefix("[]") {
             let all = into.entry(name).or_insert_with(|| Value::Array(Vec::new()));
@@ -220,7 +235,8 @@ fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) 
         } else {
             let value = value(kind, part, depth)?;
             let is_zero = value.is_null() || value == "" || value == 0 || value == false;
-            if !(is_zero && field[3] == 1) {
+            let omits_zero = field[3] == 1;
+            if !(is_zero && omits_zero) {
                 into.insert(name.to_string(), value);
             }
         }
@@ -228,15 +244,14 @@ fn message(at: usize, wire: &[u8], into: &mut Map<String, Value>, depth: usize) 
     Some(())
 }
 
+/// Decodes one value. tests/kubernetes/schema/main.go explains the letters in `kind`.
 fn value(kind: &str, part: WireValue<'_>, depth: usize) -> Option<Value> {
     Some(match (kind, part) {
         ("s", WireValue::Bytes(bytes)) => text(bytes),
         ("i", WireValue::Number(number)) => Value::from(number as i64),
         ("b", WireValue::Number(number)) => Value::from(number != 0),
         ("d", WireValue::Number(bits)) => Value::from(f64::from_bits(bits)),
-        ("x", WireValue::Bytes(bytes)) => {
-            Value::from(base64::engine::general_purpose::STANDARD.encode(bytes))
-        }
+        ("x", WireValue::Bytes(bytes)) => Value::from(BASE64_STANDARD.encode(bytes)),
         ("Q", WireValue::Bytes(quantity)) => text(bytes_of(quantity, 1)?),
         ("T" | "M", WireValue::Bytes([])) => Value::Null,
         ("T" | "M", WireValue::Bytes(time)) => {
@@ -332,7 +347,7 @@ mod tests {
             .expect("the embedded file is valid");
         for vector in vectors.as_array().expect("a list") {
             let stored = vector["kept"].as_str().expect("text");
-            let stored = base64::engine::general_purpose::STANDARD.decode(stored).expect("base64");
+            let stored = BASE64_STANDARD.decode(stored).expect("base64");
             let mut shown = vector["shown"].clone();
             shown["metadata"]["resourceVersion"] = "7".into();
             let value = read(&stored, 7).expect("a kind that is known");

@@ -130,18 +130,21 @@ pub fn range(args: &[ByteArg], prefix: bool, from_key: bool) -> Result<(Bytes, B
         let why = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
         return Err(Failure::usage(why));
     }
-    let (key, end) = (args[0].0.clone(), args.get(1));
-    if (prefix || from_key) && end.is_some() {
+    if (prefix || from_key) && args.len() > 1 {
         return Err(Failure::usage(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ));
     }
-    let end = match (end, prefix && !key.is_empty()) {
-        (Some(end), _) => end.0.clone(),
-        (None, true) => prefix_end(&key),
-        (None, false) if prefix || from_key => vec![0],
-        (None, false) => Vec::new(),
+
+    // A range end of one zero byte selects all keys from `key` on.
+    let key = args[0].0.clone();
+    let end = match args.get(1) {
+        Some(end) => end.0.clone(),
+        None if prefix => prefix_end(&key),
+        None if from_key => vec![0],
+        None => Vec::new(),
     };
+
     // Keys cannot be empty, so start at the smallest possible key.
     let key = if key.is_empty() && (prefix || from_key) { vec![0] } else { key };
     Ok((key.into(), end.into()))
@@ -180,6 +183,7 @@ impl Get {
                 return Err(Failure::new(UNSUPPORTED, why));
             }
         }
+
         let bad = |what, given: &str| Failure::new(UNSUPPORTED, format!("bad sort {what} {given}"));
         let sort_order = match self.order.to_uppercase().as_str() {
             "" => SortOrder::None,
@@ -195,6 +199,7 @@ impl Get {
             "VERSION" => SortTarget::Version,
             _ => return Err(bad("target", &self.sort_by)),
         };
+
         let (key, range_end) = range(&self.args, self.prefix, self.from_key)?;
         Ok(pb::RangeRequest {
             key,
@@ -221,18 +226,24 @@ impl Get {
         if self.print_value_only && ctl.write_out != "simple" {
             return Err(Failure::usage("print-value-only is only for `--write-out=simple`"));
         }
-        let reply = match self.stream {
-            true => ctl.call_kv(request, range_stream).await?.into_inner(),
-            false => ctl.call_kv(request, async |kv, req| kv.range(req).await).await?.into_inner(),
+
+        let reply = if self.stream {
+            ctl.call_kv(request, range_stream).await?.into_inner()
+        } else {
+            ctl.call_kv(request, async |kv, req| kv.range(req).await).await?.into_inner()
         };
+
         if let Some(form) = self.form {
             return form.print(&reply.kvs);
         }
         ctl.print(&Renderings {
             fields: Some(&|out| out.range_fields(&reply)),
-            ..Renderings::of(&reply, &|out| match self.print_value_only {
-                true => reply.kvs.iter().for_each(|kv| out.bytes(&kv.value)),
-                false => out.range(&reply),
+            ..Renderings::of(&reply, &|out| {
+                if self.print_value_only {
+                    reply.kvs.iter().for_each(|kv| out.bytes(&kv.value));
+                } else {
+                    out.range(&reply);
+                }
             })
         })
     }
@@ -270,6 +281,7 @@ impl Put {
                 "put command needs only 1 argument when 'ignore-value' is set",
             ));
         }
+
         let value = match self.args.get(1) {
             _ if self.ignore_value => Vec::new(),
             Some(value) => value.0.clone(),
@@ -278,6 +290,7 @@ impl Put {
         let lease = lease_id(&self.lease).map_err(|error| {
             Failure::usage(format!("bad lease ID ({error}), expecting ID in Hex"))
         })?;
+
         Ok(pb::PutRequest {
             key: key.0.clone().into(),
             value: value.into(),
@@ -297,6 +310,7 @@ impl Put {
             let mut bytes = Vec::new();
             std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
         })?;
+
         let reply = ctl.call_kv(request, async |kv, req| kv.put(req).await).await?.into_inner();
         ctl.print(&Renderings {
             fields: Some(&|out| out.put_fields(&reply)),
@@ -318,6 +332,7 @@ impl Del {
 
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         let request = self.request()?;
+
         if let [first, end] = &self.args[..]
             && !self.range
         {
@@ -328,6 +343,7 @@ impl Del {
             );
             tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
+
         let reply =
             ctl.call_kv(request, async |kv, req| kv.delete_range(req).await).await?.into_inner();
         ctl.print(&Renderings {
@@ -381,13 +397,19 @@ impl Pages {
             self.progress = None;
             return Ok(None);
         };
+
         let page = self.client.range(request.clone()).await?.into_inner();
         progress.set_remaining(page.count.unsigned_abs());
         progress.add(page.kvs.len() as u64);
+
+        // All pages are read at the revision of the first, so that they are consistent.
         if self.revision == 0 {
             self.revision = page.header.unwrap_or_default().revision;
         }
-        if let (true, Some(last)) = (page.more, page.kvs.last()) {
+        if page.more
+            && let Some(last) = page.kvs.last()
+        {
+            // The key with a zero byte appended is the smallest one after it.
             let key = [&last.key[..], &[0]].concat().into();
             self.next = Some(pb::RangeRequest { key, revision: self.revision, ..request });
         }
@@ -412,6 +434,7 @@ impl Ctl {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
+
             let stale = ["revision of auth store is old", "invalid auth token"];
             let is_stale = stale.iter().any(|text| refused.message().ends_with(text));
             if !is_stale || attempts == AUTH_ATTEMPTS {

@@ -1,9 +1,9 @@
 //! The `lease` commands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
 use super::connection::RETRY_DELAY;
-use super::output::{Printer, Renderings, list, object};
+use super::output::{Printer, Renderings, json_text, list, object};
 use super::{BAD_CONNECTION, ClientChannel, CommandResult, Ctl, Failure, number};
-use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Subcommand;
 use quorate::api::grpc::client::held_open;
 use quorate::api::proto::etcdserverpb as pb;
@@ -70,6 +70,7 @@ fn json(header: &Option<pb::ResponseHeader>, more: &[(&str, String)]) -> String 
         ("revision", header.revision.unsigned_abs()),
         ("raft_term", header.raft_term),
     ];
+
     let mut all: Vec<(&str, String)> = numbers
         .iter()
         .filter(|(_, number)| *number != 0)
@@ -96,25 +97,7 @@ impl Lease {
                 time_to_live(ctl, id(args, "timetolive command needs lease ID as argument")?, *keys)
                     .await
             }
-            Lease::List => {
-                let reply = ctl.leases().await?.lease_leases(pb::LeaseLeasesRequest {}).await;
-                let reply = reply.map_err(unreachable)?.into_inner();
-                let ids = list(reply.leases.iter().map(|l| object(&[("id", l.id.to_string())])));
-                ctl.print(&Renderings {
-                    simple: &|out| {
-                        out.line(format_args!("found {} leases", reply.leases.len()));
-                        for lease in &reply.leases {
-                            out.line(format_args!("{:016x}", lease.id));
-                        }
-                    },
-                    fields: Some(&|out| {
-                        out.header(&reply.header);
-                        reply.leases.iter().for_each(|lease| out.lease("ID", lease.id));
-                    }),
-                    json: Some(json(&reply.header, &[("leases", ids)])),
-                    ..Default::default()
-                })
-            }
+            Lease::List => list_leases(ctl).await,
             Lease::KeepAlive { args, once } => {
                 keep_alive(ctl, id(args, "keep-alive command needs lease ID as argument")?, *once)
                     .await
@@ -123,13 +106,36 @@ impl Lease {
     }
 }
 
+async fn list_leases(ctl: &Ctl) -> CommandResult {
+    let reply = ctl.leases().await?.lease_leases(pb::LeaseLeasesRequest {}).await;
+    let reply = reply.map_err(unreachable)?.into_inner();
+
+    let ids = list(reply.leases.iter().map(|lease| object(&[("id", lease.id.to_string())])));
+    ctl.print(&Renderings {
+        simple: &|out| {
+            out.line(format_args!("found {} leases", reply.leases.len()));
+            for lease in &reply.leases {
+                out.line(format_args!("{:016x}", lease.id));
+            }
+        },
+        fields: Some(&|out| {
+            out.header(&reply.header);
+            reply.leases.iter().for_each(|lease| out.lease("ID", lease.id));
+        }),
+        json: Some(json(&reply.header, &[("leases", ids)])),
+        ..Default::default()
+    })
+}
+
 async fn grant(ctl: &Ctl, args: &[String]) -> CommandResult {
     let [ttl] = args else { return Err(Failure::usage("lease grant command needs TTL argument")) };
     let ttl = number(ttl).map_err(|error| Failure::usage(format!("bad TTL ({error})")))?;
+
     let reply = ctl.leases().await?.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await;
     let failed =
         |status| Failure::new(1, format!("failed to grant lease ({})", super::text(status)));
     let reply = reply.map_err(failed)?.into_inner();
+
     let (id, ttl) = (reply.id, reply.ttl);
     ctl.print(&Renderings {
         simple: &|out| out.line(format_args!("lease {id:016x} granted with TTL({ttl}s)")),
@@ -153,24 +159,26 @@ async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> CommandResult {
     let reply = ctl.leases().await?.lease_time_to_live(request).await;
     let reply = reply.map_err(unreachable)?.into_inner();
     let (ttl, granted) = (reply.ttl, reply.granted_ttl);
-    let text = |key: &bytes::Bytes| String::from_utf8_lossy(key).into_owned();
-    let base64 = |key: &bytes::Bytes| {
-        format!("\"{}\"", base64::engine::general_purpose::STANDARD.encode(key))
+
+    let keys_text = if keys {
+        let names: Vec<_> = reply.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+        format!(", attached keys([{}])", names.join(" "))
+    } else {
+        String::new()
     };
+    let keys_json = if reply.keys.is_empty() {
+        "null".to_string()
+    } else {
+        list(reply.keys.iter().map(|key| json_text(&BASE64_STANDARD.encode(key))))
+    };
+
     ctl.print(&Renderings {
         simple: &|out| {
             if granted == 0 && ttl == -1 {
                 return out.line(format_args!("lease {id:016x} already expired"));
             }
-            let keys = match keys {
-                true => format!(
-                    ", attached keys([{}])",
-                    reply.keys.iter().map(text).collect::<Vec<_>>().join(" ")
-                ),
-                false => String::new(),
-            };
             out.line(format_args!(
-                "lease {id:016x} granted with TTL({granted}s), remaining({ttl}s){keys}"
+                "lease {id:016x} granted with TTL({granted}s), remaining({ttl}s){keys_text}"
             ));
         },
         fields: Some(&|out| {
@@ -184,13 +192,7 @@ async fn time_to_live(ctl: &Ctl, id: i64, keys: bool) -> CommandResult {
                 ("id", id.to_string()),
                 ("ttl", ttl.to_string()),
                 ("granted-ttl", granted.to_string()),
-                (
-                    "keys",
-                    match reply.keys.is_empty() {
-                        true => "null".to_string(),
-                        false => list(reply.keys.iter().map(base64)),
-                    },
-                ),
+                ("keys", keys_json),
             ],
         )),
         ..Default::default()
@@ -212,6 +214,7 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> CommandResult {
             }
             reply => reply?,
         };
+
         let ttl = reply.ttl;
         until = sent_at + Duration::from_secs(ttl.unsigned_abs());
         if ttl <= 0 && once {
@@ -223,6 +226,7 @@ async fn keep_alive(ctl: &Ctl, id: i64, once: bool) -> CommandResult {
             }
             return Ok(());
         }
+
         ctl.print(&Renderings {
             simple: &|out| out.line(format_args!("lease {id:016x} keepalived with TTL({ttl})")),
             fields: Some(&|out| id_fields(out, &reply.header, id, ttl)),
@@ -245,6 +249,7 @@ impl Ctl {
         let (requests, _open) = held_open(vec![pb::LeaseKeepAliveRequest { id }]);
         let response =
             self.leases().await?.lease_keep_alive(requests).await.map_err(unreachable)?;
+
         let mut response = response.into_inner();
         let reply = tokio::time::timeout(self.connection.command_timeout, response.next());
         let reply = reply.await.map_err(|_| "context deadline exceeded".to_string())?;

@@ -58,7 +58,8 @@ async fn across_restarts<T>(
     let stopped = Status::from(ApiError::Stopped);
     let mut failed_since = None;
     loop {
-        let (member, begun) = (ctl.connection.any_stream().await?, Instant::now());
+        let member = ctl.connection.any_stream().await?;
+        let begun = Instant::now();
         let status = match call(member).await {
             Err(status)
                 if status.message() == stopped.message() || why_closed(&status).is_some() =>
@@ -67,9 +68,12 @@ async fn across_restarts<T>(
             }
             result => return Ok(result?),
         };
+
         // A member that closes each connection at once is refusing this client. Over a slow link
         // that looks like a restart, which only makes this keep trying.
-        failed_since.take_if(|_| begun.elapsed() > Duration::from_secs(1));
+        if begun.elapsed() > Duration::from_secs(1) {
+            failed_since = None;
+        }
         if failed_since.get_or_insert(Instant::now()).elapsed() > ctl.connection.command_timeout {
             return Err(status.into());
         }
@@ -80,10 +84,7 @@ async fn across_restarts<T>(
 /// Returns the result of an interrupted `lock` or `elect` command: success if it held the lock or
 /// leadership, and an error if it was still waiting.
 fn after_interrupt(has_won: bool) -> CommandResult {
-    match has_won {
-        true => Ok(()),
-        false => Err(Failure::new(1, "context canceled")),
-    }
+    if has_won { Ok(()) } else { Err(Failure::new(1, "context canceled")) }
 }
 
 /// Prints the owner's key, and returns once it is deleted.
@@ -111,10 +112,12 @@ impl Lock {
                 "lock takes a lock name argument and an optional command to execute",
             ));
         };
+
         let interrupted = interrupted()?;
         // Install the SIGTERM handler before requesting the lock. A SIGTERM that arrives just as
         // the lock is acquired is then still forwarded to the child process.
         let sigterm = signal(SignalKind::terminate())?;
+
         let session = Session::begin(ctl, self.ttl).await?;
         let has_won = Cell::new(false);
 
@@ -178,10 +181,7 @@ async fn hold(
     supervisor::run(exec, variables, session, sigterm, lost).await?;
 
     // The command may have ended before the news of a deletion arrived.
-    match owned.is_lost(ctl).await {
-        true => Err(session::deleted()),
-        false => Ok(()),
-    }
+    if owned.is_lost(ctl).await { Err(session::deleted()) } else { Ok(()) }
 }
 
 impl Elect {
@@ -215,6 +215,7 @@ async fn observe(ctl: &Ctl, name: &str) -> CommandResult {
             if std::mem::replace(&mut printed, kv.clone()) == kv {
                 continue;
             }
+
             let kvs = Vec::from_iter(kv);
             let reply = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
             if let Err(failure) = print(ctl, &reply) {
@@ -223,6 +224,7 @@ async fn observe(ctl: &Ctl, name: &str) -> CommandResult {
         }
         Ok(Failure::new(1, "elect: observer lost"))
     };
+
     Err(across_restarts(ctl, observe).await?)
 }
 

@@ -29,18 +29,16 @@ impl Ctl {
     /// Connects to `endpoint`. If the command is a long one, requests have no timeout, and
     /// keepalive pings detect a member that has stopped responding.
     pub async fn channel(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
-        match self.is_long {
-            true => self.connection.stream_channel(endpoint).await,
-            false => self.connection.channel(endpoint).await,
+        if self.is_long {
+            self.connection.stream_channel(endpoint).await
+        } else {
+            self.connection.channel(endpoint).await
         }
     }
 
     /// Like `channel`, for any endpoint.
     pub async fn member(&self) -> Result<ClientChannel, Failure> {
-        match self.is_long {
-            true => self.connection.any_stream().await,
-            false => self.connection.any().await,
-        }
+        if self.is_long { self.connection.any_stream().await } else { self.connection.any().await }
     }
 
     /// Returns the number of placed replicas on member `id`, and whether any replica is being moved.
@@ -66,7 +64,11 @@ impl Ctl {
         // This fails on etcd and without a quorum, where there is nothing to wait for.
         let Ok((mut fewest, _)) = self.replicas_on(id).await else { return Err(error.into()) };
         eprintln!("Waiting for the keyspaces to leave member {id:x}");
-        let (mut moving_at, mut moved_at) = (Instant::now(), Instant::now());
+
+        // `moving_at` is when a move was last seen in progress, and `moved_at` is when a replica
+        // last left the member.
+        let mut moving_at = Instant::now();
+        let mut moved_at = moving_at;
         let mut blockers = Blockers::new(self);
         let must_leave = |it: &Keyspace| it.placement.is_none() || is_placed_on(it, id);
 
@@ -91,11 +93,13 @@ impl Ctl {
             if let Ok((replicas, true)) = self.replicas_on(id).await {
                 moving_at = Instant::now();
                 if replicas < fewest {
-                    (fewest, moved_at) = (replicas, moving_at);
+                    fewest = replicas;
+                    moved_at = moving_at;
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         Err(format!(
             "{}: the removal of member {id:x} is not confirmed, but may still complete. `quorate \
              ctl diagnose` shows whether it is pending",

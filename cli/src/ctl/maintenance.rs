@@ -54,6 +54,7 @@ impl Alarm {
     pub async fn run(self, ctl: &Ctl) -> CommandResult {
         let mut member = ctl.maintenance().await?;
         let reply = member.alarm(pb::AlarmRequest::default()).await?.into_inner();
+
         let reply = match self {
             Alarm::List => reply,
             Alarm::Disarm => {
@@ -66,6 +67,7 @@ impl Alarm {
                 gone
             }
         };
+
         ctl.print(&Renderings {
             fields: Some(&|out| {
                 out.header(&reply.header);
@@ -86,9 +88,10 @@ impl Alarm {
 
 impl Defrag {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        let mut code = 0;
+        let mut has_failed = false;
         for endpoint in ctl.endpoints(self.cluster).await? {
-            let (begun, progress) = (Instant::now(), Progress::of_steps("defrag", 0));
+            let begun = Instant::now();
+            let progress = Progress::of_steps("defrag", 0);
             let done = match ctl.channel(&endpoint).await {
                 Ok(member) => MaintenanceClient::new(member)
                     .defragment(pb::DefragmentRequest {})
@@ -98,17 +101,19 @@ impl Defrag {
             };
             let took = begun.elapsed();
             drop(progress);
+
             match done {
                 Ok(_) => say!("Finished defragmenting etcd member[{endpoint}]. took {took:?}"),
                 Err(Failure { text, .. }) => {
                     eprintln!(
                         "Failed to defragment etcd member[{endpoint}]. took {took:?}. ({text})"
                     );
-                    code = 1;
+                    has_failed = true;
                 }
             }
         }
-        if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
+
+        if has_failed { Err(Failure::silent(1)) } else { Ok(()) }
     }
 }
 
@@ -125,6 +130,7 @@ impl Downgrade {
             Downgrade::Enable { args } => (DowngradeAction::Enable, version(args)?, "enable"),
             Downgrade::Cancel => (DowngradeAction::Cancel, String::new(), "cancel"),
         };
+
         let request = pb::DowngradeRequest { action: action as i32, version };
         let reply = ctl.maintenance().await?.downgrade(request).await?.into_inner();
         ctl.print(&Renderings::of(&reply, &|out| {

@@ -105,8 +105,8 @@ impl Member {
             }
             Member::Replace(replace) => replace.run(ctl).await,
             Member::Update { args, peer_urls } => {
-                let (id, peer_ur_ls) = (id(args)?, urls(peer_urls)?);
-                let request = pb::MemberUpdateRequest { id, peer_ur_ls };
+                let id = id(args)?;
+                let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls)? };
                 let reply = ctl.cluster().await?.member_update(request).await?.into_inner();
                 changed(ctl, id, "updated in", &reply)
             }
@@ -147,15 +147,19 @@ async fn add(
             return Err(Failure::usage(format!("too many arguments{hints}")));
         }
     };
+
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
     if auto_promote {
         check_auto_promote(ctl).await?;
     }
+
     let reply = ctl.cluster().await?.member_add(request).await?.into_inner();
     print_added(ctl, name, peer_urls, &reply)?;
-    let Some(id) = reply.member.map(|member| member.id).filter(|_| auto_promote) else {
+
+    if !auto_promote {
         return Ok(());
-    };
+    }
+    let Some(pb::Member { id, .. }) = reply.member else { return Ok(()) };
     promote_when_ready(ctl, id).await?.map_err(|status| {
         Failure::from(format!(
             "the learner was added, but may not be promoted automatically: {}. Run `member promote \
@@ -195,22 +199,26 @@ pub(super) fn print_added(
         let cluster = reply.header.unwrap_or_default().cluster_id;
         out.line(format_args!("Member {:16x} added {how} cluster {cluster:16x}", new.id));
         out.line(format_args!(""));
+
         let entry = |member: &pb::Member| {
             let name = if member.id == new.id { name } else { &member.name };
             member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
         };
         let all: Vec<String> = reply.members.iter().flat_map(entry).collect();
+
         out.line(format_args!("ETCD_NAME={}", shell::quoted(name)));
         out.line(format_args!("ETCD_INITIAL_CLUSTER={}", shell::quoted(&all.join(","))));
         out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", shell::quoted(peer_urls)));
         out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
     };
+
     ctl.print(&Renderings { json: in_hex(ctl, reply), ..Renderings::of(reply, &simple) })
 }
 
 async fn list_members(ctl: &Ctl, is_serializable: bool) -> CommandResult {
     let request = pb::MemberListRequest { linearizable: !is_serializable };
     let reply = ctl.cluster().await?.member_list(request).await?.into_inner();
+
     let row = |member: &pb::Member| {
         vec![
             format!("{:x}", member.id),
@@ -223,6 +231,7 @@ async fn list_members(ctl: &Ctl, is_serializable: bool) -> CommandResult {
     };
     let names = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
     let table: Table<'_> = (&names, reply.members.iter().map(row).collect());
+
     ctl.print(&Renderings {
         fields: Some(&|out| {
             out.header(&reply.header);
@@ -246,14 +255,18 @@ fn in_hex(ctl: &Ctl, reply: &dyn Printable) -> Option<String> {
     if !ctl.hex || ctl.write_out != "json" {
         return None;
     }
-    let (mut out, text) = (String::new(), reply.json());
-    for part in text.split_inclusive(':') {
-        let (number, rest) =
-            part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));
+
+    // The text is edited, because a parsed JSON object would not keep the order of its fields. Each
+    // part begins with the value of the field whose name ends the previous part.
+    let mut out = String::new();
+    for part in reply.json().split_inclusive(':') {
+        let digits = part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len());
+        let (number, rest) = part.split_at(digits);
         let is_id =
-            ["\"ID\":", "\"cluster_id\":", "\"member_id\":"].map(|name| out.ends_with(name));
+            ["\"ID\":", "\"cluster_id\":", "\"member_id\":"].iter().any(|name| out.ends_with(name));
+
         match number.parse::<u64>() {
-            Ok(id) if is_id.contains(&true) => out.push_str(&format!("\"{id:x}\"{rest}")),
+            Ok(id) if is_id => out.push_str(&format!("\"{id:x}\"{rest}")),
             _ => out.push_str(part),
         }
     }
@@ -266,6 +279,8 @@ impl MoveLeader {
             return Err(Failure::usage("move-leader command needs 1 argument"));
         };
         let target_id = member_id(target).map_err(Failure::usage)?;
+
+        // Only the leader accepts the request, so it must be among the endpoints.
         let endpoints = ctl.connection.resolve_endpoints().await?;
         for endpoint in &endpoints {
             let mut member = MaintenanceClient::new(ctl.connection.channel(endpoint).await?);
@@ -274,11 +289,13 @@ impl MoveLeader {
             if status.header.unwrap_or_default().member_id != leader {
                 continue;
             }
+
             let reply = member.move_leader(pb::MoveLeaderRequest { target_id }).await?.into_inner();
             return ctl.print(&Renderings::of(&reply, &|out| {
                 out.line(format_args!("Leadership transferred from {leader:x} to {target_id:x}"));
             }));
         }
+
         Err(Failure::usage(format!("no leader endpoint given at [{}]", endpoints.join(" "))))
     }
 }

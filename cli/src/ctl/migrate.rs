@@ -167,21 +167,20 @@ struct Cluster {
 }
 
 fn failure(status: Status) -> Failure {
-    match status.message() {
-        _ if status.code() == Code::Unimplemented => "this server cannot follow another cluster. \
-            Name the Quorate cluster in --endpoints, and the source in --source-endpoints"
-            .to_string()
-            .into(),
-        "etcdserver: user name is empty" => {
-            "this cluster requires a user with the root role: pass \
-            --user. A default keyspace that follows another cluster has that cluster's users"
-                .to_string()
-                .into()
-        }
-        message => match message.strip_prefix("quorate: ") {
-            Some(why) => why.to_string().into(),
-            None => status.into(),
-        },
+    if status.code() == Code::Unimplemented {
+        let why = "this server cannot follow another cluster. Name the Quorate cluster in \
+                   --endpoints, and the source in --source-endpoints";
+        return Failure::new(1, why);
+    }
+    if status.message() == "etcdserver: user name is empty" {
+        let why = "this cluster requires a user with the root role: pass --user. A default keyspace \
+                   that follows another cluster has that cluster's users";
+        return Failure::new(1, why);
+    }
+
+    match status.message().strip_prefix("quorate: ") {
+        Some(why) => Failure::new(1, why),
+        None => status.into(),
     }
 }
 
@@ -201,6 +200,7 @@ impl Cluster {
         let timeout = self.connection.scaled(RETRY_TIMEOUT);
         let mut deadline = None;
         loop {
+            // Concurrent steps share one connection, so the lock is held while it is made.
             let mut cached = self.channel.lock().await;
             let channel = match cached.take() {
                 Some(channel) => channel,
@@ -208,20 +208,24 @@ impl Cluster {
             };
             let channel = cached.insert(channel).clone();
             drop(cached);
+
             let status = match send(channel).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
+
             // The first copy of the source's users enables auth, or replaces the users.
             let needs_login = status.code() == Code::Unauthenticated
-                || self.connection.user.is_some()
-                    && status.message().contains("user name is empty");
+                || (self.connection.user.is_some()
+                    && status.message().contains("user name is empty"));
             let is_transient = needs_login
                 || std::error::Error::source(&status).is_some()
                 || matches!(status.code(), Code::Unavailable | Code::Aborted);
             if !is_transient || Instant::now() > *deadline.get_or_insert(Instant::now() + timeout) {
                 return Err(failure(status));
             }
+
+            // A new connection may reach another member, and logs in again.
             *self.channel.lock().await = None;
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -236,6 +240,7 @@ impl Cluster {
             }));
             outcome
         };
+
         self.call(send).await.map_err(|mut failure| {
             if is_undecided.get() && matches!(step, Step::Switch { .. } | Step::Abort) {
                 failure.text += ". The source may be fenced, and the keyspace may have taken over. \
@@ -249,6 +254,7 @@ impl Cluster {
     /// keyspace is the last.
     async fn statuses(&self, is_all: bool) -> Result<Vec<MigrationStatus>, Failure> {
         let own = self.step(&self.keyspace, Step::Status).await?;
+
         let mut all = Vec::new();
         if is_all {
             let list = async |channel| {
@@ -262,6 +268,8 @@ impl Cluster {
             }
         }
         all.push(own);
+
+        // If no keyspace has had a source, the command's own keyspace is left to report that.
         if all.iter().any(|status| status.phase() != MigrationPhase::NoSource) {
             all.retain(|status| status.phase() != MigrationPhase::NoSource);
         } else {
@@ -278,7 +286,10 @@ impl Cluster {
         scope: &Scope,
         step: impl Fn(&MigrationStatus) -> Step,
     ) -> CommandResult {
-        let (mut done, mut failures) = (Vec::<MigrationStatus>::new(), Vec::new());
+        let mut done = Vec::<MigrationStatus>::new();
+        let mut failures = Vec::new();
+
+        // Each round lists the keyspaces again, because new ones may have been found meanwhile.
         while failures.is_empty() {
             let mut due = self.statuses(scope.all_keyspaces).await?;
             due.retain(|status| done.iter().all(|done| done.keyspace != status.keyspace));
@@ -287,25 +298,29 @@ impl Cluster {
             } else if due.is_empty() {
                 break;
             }
+
             let take = async |status: &MigrationStatus| {
                 (status.keyspace.clone(), self.step(&status.keyspace, step(status)).await)
             };
-            for (keyspace, outcome) in
-                stream::iter(&due).map(take).buffered(KEYSPACES_AT_ONCE).collect::<Vec<_>>().await
-            {
+            let outcomes: Vec<_> =
+                stream::iter(&due).map(take).buffered(KEYSPACES_AT_ONCE).collect().await;
+            for (keyspace, outcome) in outcomes {
                 match outcome {
                     Ok(status) => done.push(status),
                     Err(failure) if !scope.all_keyspaces => return Err(failure),
                     Err(failure) => failures.push(format!("keyspace {keyspace}: {}", failure.text)),
                 }
             }
+
             if !scope.all_keyspaces {
                 break;
             }
         }
+
         if failures.is_empty() {
             return status::print(ctl, &done, scope.all_keyspaces);
         }
+
         // Their next step would be wrong while the others have not taken this one.
         done.iter_mut().for_each(|status| status.next_step.clear());
         status::print(ctl, &done, true)?;
@@ -328,16 +343,20 @@ impl Cluster {
                 obstacles.extend(it.notes);
             }
         }
-        match obstacles.is_empty() {
-            true => Ok(()),
-            false => Err(list_causes("nothing was switched:", &obstacles)),
+
+        if obstacles.is_empty() {
+            Ok(())
+        } else {
+            Err(list_causes("nothing was switched:", &obstacles))
         }
     }
 
     /// Waits until the keyspaces have caught up with their sources, and shows the progress.
     async fn wait(&self, is_all: bool) -> Result<Vec<MigrationStatus>, Failure> {
-        let (mut shown_at, mut healthy_at) = (Instant::now(), Instant::now());
+        let mut shown_at = Instant::now();
+        let mut healthy_at = shown_at;
         let mut caught_up = BTreeSet::new();
+
         loop {
             let all = self.statuses(is_all).await?;
 
@@ -362,6 +381,7 @@ impl Cluster {
             {
                 return Err(line.into());
             }
+
             if shown_at.elapsed() >= PROGRESS_INTERVAL {
                 eprintln!("{line}");
                 shown_at = Instant::now();
@@ -382,10 +402,12 @@ impl Cluster {
                 });
             found = Some(checked?.into_inner());
         }
+
         status::print_check(ctl, &found.ok_or_else(|| "there is no endpoint".to_string())?)
     }
 
     async fn start(&self, ctl: &Ctl, request: MigrationStartRequest) -> CommandResult {
+        // With --all-keyspaces, first resume each stopped keyspace that follows its namesake.
         let mut stopped = Vec::new();
         if request.all_keyspaces {
             stopped = self.statuses(true).await?;
@@ -399,11 +421,9 @@ impl Cluster {
                 MigrationStartRequest { source_keyspace, all_keyspaces: false, ..request.clone() };
             self.step(&keyspace, Step::Start(Box::new(request))).await?;
         }
-        status::print(
-            ctl,
-            &[self.step(&self.keyspace, Step::Start(Box::new(request))).await?],
-            false,
-        )
+
+        let status = self.step(&self.keyspace, Step::Start(Box::new(request))).await?;
+        status::print(ctl, &[status], false)
     }
 }
 
@@ -412,6 +432,7 @@ impl Migrate {
         // Reject an unsupported output format before doing anything irreversible.
         ctl.format.check_text_or_json()?;
 
+        // The service is in the default keyspace, so each request names the keyspace itself.
         let mut connection = ctl.connection.clone();
         connection.keyspace = None;
         let keyspace = ctl.connection.named_keyspace().unwrap_or(DEFAULT_KEYSPACE).to_string();
@@ -420,6 +441,7 @@ impl Migrate {
         }
         let cluster =
             Cluster { connection, keyspace: keyspace.clone(), channel: Default::default() };
+
         if let Migrate::Switch(switch) | Migrate::Promote { switch, .. } = self
             && switch.forget_credentials
         {
@@ -427,13 +449,15 @@ impl Migrate {
                 cluster.step(&status.keyspace, Step::ForgetCredentials).await?;
             }
         }
+
         match self {
             Migrate::Check(source) => cluster.check(ctl, source.request(keyspace)?).await,
             Migrate::Start(source) => cluster.start(ctl, source.request(keyspace)?).await,
             &Migrate::Status { wait, scope: Scope { all_keyspaces } } => {
-                let all = match wait {
-                    true => cluster.wait(all_keyspaces).await?,
-                    false => cluster.statuses(all_keyspaces).await?,
+                let all = if wait {
+                    cluster.wait(all_keyspaces).await?
+                } else {
+                    cluster.statuses(all_keyspaces).await?
                 };
                 status::print(ctl, &all, all_keyspaces)
             }
@@ -454,16 +478,17 @@ impl Migrate {
                 let own = cluster.step(&keyspace, Step::Status).await?;
                 let bump_revision = bump_revision.unwrap_or(0);
                 let promote = |last_revision| Step::Promote { last_revision, bump_revision, force };
+
                 // Let the server refuse a wrong revision before any other keyspace is promoted.
                 if last_revision != Some(own.revision) {
                     cluster.step(&keyspace, promote(last_revision.unwrap_or(0))).await?;
                 }
-                cluster
-                    .step_all(ctl, &switch.scope, |status| match status.keyspace == keyspace {
-                        true => promote(last_revision.unwrap_or(0)),
-                        false => promote(status.revision),
-                    })
-                    .await
+
+                let step = |status: &MigrationStatus| {
+                    let is_own = status.keyspace == keyspace;
+                    promote(if is_own { last_revision.unwrap_or(0) } else { status.revision })
+                };
+                cluster.step_all(ctl, &switch.scope, step).await
             }
         }
     }

@@ -84,6 +84,7 @@ impl MakeMirror {
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
+
         let mut dest = Connection {
             endpoints: vec![destination.clone()],
             cacert: self.dest_cacert.clone(),
@@ -97,10 +98,9 @@ impl MakeMirror {
             ..Connection::default()
         };
         dest.ask_password("Destination Password: ", Input::Free)?;
-        let dest_prefix = match (&self.dest_prefix[..], self.no_dest_prefix) {
-            ("", false) => &self.prefix,
-            (given, _) => given,
-        };
+
+        let keeps_prefix = self.dest_prefix.is_empty() && !self.no_dest_prefix;
+        let dest_prefix = if keeps_prefix { &self.prefix } else { &self.dest_prefix };
         let mut mirror = Mirror {
             client: KvClient::new(dest.any().await?),
             dest,
@@ -108,6 +108,7 @@ impl MakeMirror {
             dest_prefix: dest_prefix.as_bytes(),
             copied: 0,
         };
+
         let first =
             if self.rev > 1 { self.rev } else { self.copy_all(ctl, &mut mirror).await? + 1 };
         self.follow(ctl, &mut mirror, first).await
@@ -117,7 +118,8 @@ impl MakeMirror {
     async fn copy_all(&self, ctl: &Ctl, mirror: &mut Mirror<'_>) -> Result<i64, Failure> {
         let mut pages = Pages::new(ctl, "make-mirror", self.prefix.clone().into()).await?;
         while let Some(page) = pages.next().await? {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             for kv in page.kvs {
                 let length = kv.key.len() + kv.value.len();
                 if batch.len() >= self.max_txn_ops.max(1) || bytes + length > TXN_BYTES {
@@ -146,8 +148,11 @@ impl MakeMirror {
             start_revision,
             ..Default::default()
         });
+
+        // The first tick completes at once, when there is nothing to report yet.
         let mut report_timer = tokio::time::interval(REPORT_INTERVAL);
         report_timer.tick().await;
+
         loop {
             let response = biased_select! {
                 response = watches.next() => response?,
@@ -162,6 +167,7 @@ impl MakeMirror {
             if response.canceled {
                 return Err(Failure::new(1, response.cancel_reason));
             }
+
             let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
             for one in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
                 for batch in one.chunks(self.max_txn_ops.max(1)) {
@@ -177,30 +183,29 @@ impl Mirror<'_> {
         if events.is_empty() {
             return Ok(());
         }
+
         let request = |event: &Event| {
             let KeyValue { key, value, .. } = event.kv.clone().unwrap_or_default();
             let rest = key.strip_prefix(self.prefix).unwrap_or(&key);
             let key = Bytes::from([self.dest_prefix, rest].concat());
-            pb::RequestOp {
-                request: Some(match event.r#type == EventType::Delete as i32 {
-                    true => Request::RequestDeleteRange(pb::DeleteRangeRequest {
-                        key,
-                        ..Default::default()
-                    }),
-                    false => {
-                        Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
-                    }
-                }),
-            }
+
+            let request = if event.r#type == EventType::Delete as i32 {
+                Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+            } else {
+                Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
+            };
+            pb::RequestOp { request: Some(request) }
         };
         let success = events.iter().map(request).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
+
         if self.client.txn(txn.clone()).await.is_err() {
             // Reconnect and retry once, because the member may be down or the token may have
             // expired. The transaction is idempotent.
             self.client = KvClient::new(self.dest.any().await?);
             self.client.txn(txn).await?;
         }
+
         self.copied += events.len() as u64;
         Ok(())
     }

@@ -222,15 +222,11 @@ pub fn run(args: Vec<OsString>) -> Exit {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    cli.ctl.is_long = !has_timeout
-        && match &cli.command {
-            Command::Defrag(_) | Command::Keyspace(keyspaces::Keyspace::Create { .. }) => true,
-            Command::Compaction(compaction) => compaction.physical,
-            Command::Endpoint(endpoint) => endpoint.is_hash(),
-            _ => false,
-        };
+    cli.ctl.is_long = !has_timeout && cli.command.is_long();
+
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     unknown_variables(variables).iter().for_each(|line| eprintln!("{line}"));
+
     exit_of(cli.run(&version))
 }
 
@@ -253,6 +249,7 @@ fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
     let known = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
     let known: Vec<&str> =
         known.chain(["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]).collect();
+
     let unknown = set.filter(|name| name.starts_with("ETCDCTL_") && !known.contains(&&name[..]));
     let warning = |name: String| {
         let ours = name.replace("ETCDCTL_KEYSPACE", "QUORATE_KEYSPACE");
@@ -271,10 +268,21 @@ fn parse<T: CommandFactory + FromArgMatches>(
     parse_as(T::command(), args)
 }
 
-impl Cli {
-    fn run(mut self, version: &str) -> CommandResult {
-        self.ctl.format = Format::named(&self.ctl.write_out)?;
-        let input = match &self.command {
+impl Command {
+    /// Returns whether the command takes longer with more data, or needs many syncs.
+    fn is_long(&self) -> bool {
+        match self {
+            Command::Defrag(_) | Command::Keyspace(keyspaces::Keyspace::Create { .. }) => true,
+            Command::Compaction(compaction) => compaction.physical,
+            Command::Endpoint(endpoint) => endpoint.is_hash(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether standard input is free for a password, or `None` if the command connects to
+    /// no member and so needs none.
+    fn password_input(&self) -> Option<Input> {
+        match self {
             Command::Version
             | Command::Completion(_)
             | Command::Options
@@ -287,14 +295,22 @@ impl Cli {
             | Command::Txn(_)
             | Command::Lock(_) => Some(Input::InUse),
             _ => Some(Input::Free),
-        };
-        if let Some(input) = input {
+        }
+    }
+}
+
+impl Cli {
+    fn run(mut self, version: &str) -> CommandResult {
+        self.ctl.format = Format::named(&self.ctl.write_out)?;
+        if let Some(input) = self.command.password_input() {
             self.ctl.connection.ask_password("Password: ", input)?;
         }
+
         let ctl = &self.ctl;
         if ctl.debug {
             eprintln!("{:?} --write-out={} --hex={}", ctl.connection, ctl.write_out, ctl.hex);
         }
+
         let is_report = matches!(
             self.command,
             Command::Top(_) | Command::Diagnose(_) | Command::History(_) | Command::Du(_)
@@ -302,6 +318,7 @@ impl Cli {
         if is_report {
             ctl.format.check_text_or_json()?;
         }
+
         match self.command {
             Command::Get(get) => wait_for(Box::pin(get.run(ctl))),
             Command::Put(put) => wait_for(Box::pin(put.run(ctl))),
@@ -367,6 +384,7 @@ fn finish(exit: Exit) -> CommandResult {
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = crate::common::tool_runtime()?;
     let result = runtime.block_on(command);
+
     // Dropping the runtime would wait for DNS lookups, long after the command has timed out.
     runtime.shutdown_background();
     result
@@ -413,12 +431,15 @@ impl std::fmt::Display for ByteArg {
 fn member_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| not_a_number("ParseUint", text))
 }
+
 fn lease_id(text: &str) -> Result<i64, String> {
     i64::from_str_radix(text, 16).map_err(|_| not_a_number("ParseInt", text))
 }
+
 fn number(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| not_a_number("ParseInt", text))
 }
+
 fn not_a_number(what: &str, text: &str) -> String {
     format!(
         "strconv.{what}: parsing {}: invalid syntax",

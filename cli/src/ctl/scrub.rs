@@ -35,13 +35,21 @@ impl Scrub {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         ctl.format.check_text_or_json()?;
 
+        // Start all scrubs before waiting for any, so that the members work at the same time.
         let mut passes = Vec::new();
         for endpoint in ctl.endpoints(self.cluster).await? {
             passes.push((Pass::start(ctl, &endpoint).await, endpoint));
         }
-        let (mut is_sound, mut objects) = (true, Vec::new());
+
+        let timeout = ctl.connection.scaled(TIMEOUT);
+        let mut is_sound = true;
+        let mut objects = Vec::new();
         for (pass, endpoint) in passes {
-            let status = match async { pass?.finish(ctl.connection.scaled(TIMEOUT)).await }.await {
+            let finished = match pass {
+                Ok(pass) => pass.finish(timeout).await,
+                Err(failure) => Err(failure),
+            };
+            let status = match finished {
                 Ok(status) => status,
                 Err(Failure { text, .. }) => {
                     eprintln!("Error: cannot scrub {endpoint}: {text}");
@@ -49,6 +57,7 @@ impl Scrub {
                     continue;
                 }
             };
+
             is_sound &= status.damaged_keyspaces.is_empty();
             if ctl.format != Format::Json {
                 say!("{endpoint}: {}", summary(&status));
@@ -62,6 +71,7 @@ impl Scrub {
                 "damaged_keyspaces": status.damaged_keyspaces,
             }));
         }
+
         if ctl.format == Format::Json {
             say!("{}", json!(objects));
         }
@@ -78,6 +88,7 @@ impl Pass {
             }
             status => status?.into_inner().repairs,
         };
+
         let ticket = member.scrub(ScrubRequest {}).await?.into_inner().ticket;
         Ok(Pass { member, ticket, repairs_before })
     }
@@ -90,11 +101,13 @@ impl Pass {
         loop {
             let mut status = self.member.status(StorageStatusRequest {}).await?.into_inner();
             status.repairs = status.repairs.saturating_sub(self.repairs_before);
+
             let is_complete = status.completed_ticket >= self.ticket;
             if !is_complete && status.scrubbing {
                 deadline = Instant::now() + timeout;
             }
             let is_late = Instant::now() >= deadline;
+
             // Poll once more after the scrub has completed, because damage that it found at the
             // very end may appear only in the next status response.
             if was_complete && is_complete && (is_late || status.damaged_keyspaces.is_empty()) {
@@ -103,6 +116,7 @@ impl Pass {
             if is_late && !is_complete {
                 return Err("the member restarted or is stopping".to_string().into());
             }
+
             was_complete = is_complete;
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -94,48 +94,57 @@ async fn save_to_output(ctl: &Ctl, scope: Scope<'_>) -> CommandResult {
 async fn save_to_file(ctl: &Ctl, scope: Scope<'_>, named: &Path) -> CommandResult {
     let file = std::path::absolute(named)?;
     let reserved = PartialFile::beside(&file).map_err(|why| Failure::new(INTERRUPTED, why))?;
-    let partial = &reserved.path;
     let member = connect(ctl).await?;
-    let done = download(member, scope, partial).await.and_then(|downloaded| {
-        let saved = open(partial).map_err(|error| error.to_string())?;
-        let warnings = saved.warnings().map_err(|error| error.to_string())?;
-        let missing = saved.missing().map_err(|error| error.to_string())?;
-        eprint!("{}", crate::utl::warning_lines(&warnings, &missing));
 
-        let name = || {
-            // A scheduled job that always writes the same file must not lose its last good backup.
-            // So if the existing file is a complete snapshot and the new one is worse, keep the
-            // existing file as `.previous`. The new snapshot is worse if it lacks keyspaces. It is
-            // also worse if one of its keyspaces was saved without a quorum, while all keyspaces in
-            // the existing file were saved with one.
-            let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
-            let is_confirmed =
-                |source: &Source| source.warnings().is_ok_and(|found| found.is_empty());
-            let is_better = |old: Source| {
-                is_complete(&old)
-                    && (downloaded.missing.is_some() || is_confirmed(&old) && !warnings.is_empty())
-            };
-            if open(&file).is_ok_and(is_better) {
-                OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
-                eprintln!(
-                    "The new snapshot may be less complete than the file that it replaces, so the \
-                     old file is kept as {}.previous",
-                    named.display()
-                );
-            }
-            OsDisk.rename(partial, &file)?;
-            OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
-        };
-        name().map_err(|error| error.to_string())?;
+    let done = download(member, scope, &reserved.path).await.and_then(|downloaded| {
+        move_into_place(&reserved.path, &file, named, &downloaded)?;
         Ok(downloaded.version)
     });
     drop(reserved);
     let version = done.map_err(|why| Failure::new(INTERRUPTED, why))?;
+
     say!("Snapshot saved at {}", named.display());
     if !version.is_empty() {
         say!("Server version {version}");
     }
     Ok(())
+}
+
+/// Prints the warnings about the snapshot in `partial`, and renames it to `file`. `named` is that
+/// file's name as the user gave it.
+fn move_into_place(
+    partial: &Path,
+    file: &Path,
+    named: &Path,
+    downloaded: &Downloaded,
+) -> Result<(), String> {
+    let saved = open(partial).map_err(|error| error.to_string())?;
+    let warnings = saved.warnings().map_err(|error| error.to_string())?;
+    let missing = saved.missing().map_err(|error| error.to_string())?;
+    eprint!("{}", crate::utl::warning_lines(&warnings, &missing));
+
+    // A scheduled job that always writes the same file must not lose its last good backup. So if
+    // the existing file is a complete snapshot and the new one is worse, keep the existing file as
+    // `.previous`. The new snapshot is worse if it lacks keyspaces. It is also worse if one of its
+    // keyspaces was saved without a quorum, while all keyspaces in the existing file were saved
+    // with one.
+    let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
+    let is_confirmed = |old: &Source| old.warnings().is_ok_and(|found| found.is_empty());
+    let is_better = |old: Source| {
+        is_complete(&old)
+            && (downloaded.missing.is_some() || (is_confirmed(&old) && !warnings.is_empty()))
+    };
+    if open(file).is_ok_and(is_better) {
+        OsDisk.rename(file, &with_suffix(file, "previous")).map_err(|error| error.to_string())?;
+        eprintln!(
+            "The new snapshot may be less complete than the file that it replaces, so the old file \
+             is kept as {}.previous",
+            named.display()
+        );
+    }
+
+    OsDisk.rename(partial, file).map_err(|error| error.to_string())?;
+    OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/"))).map_err(|error| error.to_string())
 }
 
 pub(super) fn open(file: &Path) -> Result<Source, RestoreError> {
@@ -217,7 +226,8 @@ async fn receive(
 
     let mut sum = Context::new(&SHA256);
     let mut last = None;
-    let (mut version, mut progress) = (String::new(), Progress::of_bytes("snapshot", 0));
+    let mut version = String::new();
+    let mut progress = Progress::of_bytes("snapshot", 0);
     while let Some(chunk) = stream.message().await.map_err(text)? {
         let length = chunk.blob.len() as u64;
         progress.add(length);
@@ -225,6 +235,7 @@ async fn receive(
         if !chunk.version.is_empty() {
             version = chunk.version;
         }
+
         // The last chunk is the SHA-256 of all other chunks, so hash each chunk only when the next
         // one arrives.
         if let Some(last) = last.replace(chunk.blob.clone()) {
@@ -232,6 +243,7 @@ async fn receive(
         }
         write(&chunk.blob)?;
     }
+
     if last.as_deref() != Some(sum.finish().as_ref()) {
         return Err("the snapshot failed its checksum after the download: run the command again"
             .to_string());

@@ -1,7 +1,7 @@
 //! Collects the status and metrics of all members, for `top` and `diagnose`. A survey is read-only,
 //! except that authenticating adds an entry to the Raft log if auth is enabled.
 
-use super::connection::{Connection, RETRY_DELAY};
+use super::connection::{ClientChannel, Connection, RETRY_DELAY};
 use super::{BAD_CONNECTION, Ctl, Failure, text};
 use futures_util::future::join;
 use quorate::api::diagnosis::keyspaces::labelled;
@@ -60,6 +60,8 @@ async fn probe(connection: &Connection, endpoint: &str, detail: Detail) -> Endpo
         let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
         Ok::<_, String>((channel, status.map_err(text)?.into_inner()))
     };
+
+    // A member that has sent its metrics is reachable, so its status may take longer than `limit`.
     let mut status = std::pin::pin!(status);
     let (in_time, metrics) = join(timeout(limit, status.as_mut()), metrics).await;
     let status = match in_time {
@@ -79,23 +81,21 @@ async fn probe(connection: &Connection, endpoint: &str, detail: Detail) -> Endpo
             return EndpointReport { read: reads.then(|| began.elapsed()), ..report };
         }
     };
-    let get = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
-    // Count an authorization error as a successful read, because the server checks permissions only
-    // after a quorum has confirmed the read.
-    let reads = !status.is_learner
-        && status.leader != 0
-        && (KvClient::new(channel.clone()).range(get).await.err()).is_none_or(|refused| {
-            refused.code() == Code::PermissionDenied
-                || refused.message().ends_with("user name is empty")
-        });
+
+    let reads = !status.is_learner && status.leader != 0 && can_read(channel.clone()).await;
     let read = reads.then(|| began.elapsed());
+
     let request = pb::MemberListRequest { linearizable: false };
     let list = ClusterClient::new(channel.clone()).member_list(request).await;
     let member_list = list.map(|response| response.into_inner().members).unwrap_or_default();
-    let (mut upgrade, mut keyspaces) = (None, None);
+
+    let mut upgrade = None;
+    let mut keyspaces = None;
     if detail == Detail::Full {
         let reply = UpgradeClient::new(channel.clone()).status(UpgradeStatusRequest {}).await;
         upgrade = reply.ok().map(Response::into_inner);
+
+        // The status lists all keyspaces, so it is skipped if the metrics name no unhealthy one.
         let is_needed = metrics.is_empty() || labelled(&metrics).next().is_some();
         if is_needed {
             let request = KeyspaceStatusRequest { name: String::new(), serializable: true };
@@ -103,8 +103,19 @@ async fn probe(connection: &Connection, endpoint: &str, detail: Detail) -> Endpo
             keyspaces = reply.ok().map(Response::into_inner);
         }
     }
+
     let endpoint = endpoint.to_string();
     EndpointReport { endpoint, status: Ok(status), read, metrics, member_list, upgrade, keyspaces }
+}
+
+/// Returns whether the member serves a linearizable read.
+async fn can_read(channel: ClientChannel) -> bool {
+    let get = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    let Err(refused) = KvClient::new(channel).range(get).await else { return true };
+
+    // Count an authorization error as a successful read, because the server checks permissions only
+    // after a quorum has confirmed the read.
+    refused.code() == Code::PermissionDenied || refused.message().ends_with("user name is empty")
 }
 
 /// Probes one member's URLs in turn, until one responds.
@@ -131,6 +142,7 @@ impl Ctl {
         if given.is_empty() {
             return Err("no endpoint is given".to_string().into());
         }
+
         let deadline = Instant::now() + self.connection.command_timeout;
         let mut endpoints = self.probe_from(given.clone(), detail).await;
         // A member that has just started needs a moment before it listens.
@@ -138,6 +150,8 @@ impl Ctl {
             tokio::time::sleep(RETRY_DELAY).await;
             endpoints = self.probe_from(given.clone(), detail).await;
         }
+
+        // Of several descriptions of one member, keep the most complete.
         let mut members: Vec<_> = endpoints.iter().flat_map(EndpointReport::members).collect();
         members.sort_by_key(|member| {
             (member.id, member.name.is_empty(), member.peer_ur_ls.is_empty())
@@ -150,20 +164,21 @@ impl Ctl {
         let start = |urls| probe_urls(self.connection.clone(), urls, detail);
         let mut probing: JoinSet<_> = known.iter().map(|url| start(vec![url.clone()])).collect();
         let mut reports = Vec::new();
+
         while let Some(done) = probing.join_next().await {
             let done = done.expect("a probe neither panics nor is cancelled");
             for member in done.iter().flat_map(EndpointReport::members) {
                 let urls = member.client_ur_ls;
-                if !urls
-                    .iter()
-                    .any(|url| known.iter().any(|endpoint| is_same_endpoint(url, endpoint)))
-                {
+                let is_known =
+                    |url: &String| known.iter().any(|endpoint| is_same_endpoint(url, endpoint));
+                if !urls.iter().any(is_known) {
                     known.extend(urls.clone());
                     probing.spawn(start(urls));
                 }
             }
             reports.extend(done);
         }
+
         merge(reports)
     }
 }

@@ -46,30 +46,41 @@ impl Top {
                 () = interrupted.as_mut() => return Ok(()),
                 () = tokio::time::sleep(self.interval) => {},
             }
+
             let now = ctl.survey(Detail::Members).await?;
-            let rows = now.endpoints.iter().map(|report| Row::new(report, &before, &now));
-            if ctl.format == Format::Json {
-                say!("{}", json!({ "members": rows.map(|row| row.json()).collect::<Vec<_>>() }));
-            } else {
-                if terminal::stdout_is_terminal() && !self.once {
-                    // Move the cursor to the top left and clear the screen.
-                    write!(std::io::stdout(), "\x1b[H\x1b[J")?;
-                }
-                let rows: Vec<Row<'_>> = rows.collect();
-                let cells: Vec<_> = rows.iter().map(Row::cells).collect();
-                super::say_lines(table(&COLUMNS, &cells).trim_end())?;
-                for row in &rows {
-                    if let (Err(why), true) = (&row.figures, terminal::stdout_is_terminal()) {
-                        say!("{} is unreachable: {why}", row.endpoint);
-                    }
-                }
-            }
+            let rows: Vec<_> =
+                now.endpoints.iter().map(|report| Row::new(report, &before, &now)).collect();
+            self.print(ctl, &rows)?;
+
             if self.once {
-                let answers = now.endpoints.iter().any(|report| report.status.is_ok());
-                return answers.then_some(()).ok_or(Failure::silent(1));
+                let has_answer = now.endpoints.iter().any(|report| report.status.is_ok());
+                return if has_answer { Ok(()) } else { Err(Failure::silent(1)) };
             }
             before = now;
         }
+    }
+
+    fn print(&self, ctl: &Ctl, rows: &[Row<'_>]) -> CommandResult {
+        if ctl.format == Format::Json {
+            say!("{}", json!({ "members": rows.iter().map(Row::json).collect::<Vec<_>>() }));
+            return Ok(());
+        }
+
+        let is_terminal = terminal::stdout_is_terminal();
+        if is_terminal && !self.once {
+            // Move the cursor to the top left and clear the screen.
+            write!(std::io::stdout(), "\x1b[H\x1b[J")?;
+        }
+
+        let cells: Vec<_> = rows.iter().map(Row::cells).collect();
+        super::say_lines(table(&COLUMNS, &cells).trim_end())?;
+
+        for row in rows {
+            if is_terminal && let Err(why) = &row.figures {
+                say!("{} is unreachable: {why}", row.endpoint);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -100,8 +111,10 @@ impl<'a> Row<'a> {
         let id = report.id();
         let is_it = |one: &&Member| one.id == id || one.client_ur_ls.contains(&report.endpoint);
         let name = now.members.iter().find(is_it).map_or("", |member| &member.name);
+
         let statuses = now.endpoints.iter().filter_map(|report| report.status.as_ref().ok());
         let newest = statuses.map(|status| status.raft_index).max().unwrap_or(0);
+
         let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
         let past = before.endpoints.iter().find(|past| past.endpoint == report.endpoint);
         let sum = |report: &EndpointReport, metric: &str| {
@@ -109,6 +122,7 @@ impl<'a> Row<'a> {
         };
         let rate =
             |metric: &str| Some((sum(report, metric)? - sum(past?, metric)?).max(0.0) / seconds);
+
         let figures = report.status.as_ref().map_err(String::as_str).map(|status| Figures {
             role: match (status.leader == id, status.is_learner) {
                 _ if status.leader == 0 => "no leader",
@@ -159,19 +173,22 @@ impl<'a> Row<'a> {
             Err(why) => {
                 // On a terminal, leave the error text out of the cell, where it would widen the
                 // column. It is printed below the table instead.
-                cells.push(match terminal::stdout_is_terminal() {
-                    true => "unreachable".to_string(),
-                    false => format!("unreachable: {why}"),
+                cells.push(if terminal::stdout_is_terminal() {
+                    "unreachable".to_string()
+                } else {
+                    format!("unreachable: {why}")
                 });
                 cells.resize(COLUMNS.len(), String::new());
                 return cells;
             }
         };
+
         let quota = match it.quota_bytes {
             0 => String::new(),
             bytes => format!(" of {}", human_limit(bytes)),
         };
         let alarms: String = it.alarms.iter().map(|alarm| format!(" {alarm}")).collect();
+
         let figures = [
             Some(it.role.to_string()),
             Some(it.lag.to_string()),

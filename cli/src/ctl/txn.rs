@@ -48,10 +48,12 @@ impl Txn {
         if !self.args.is_empty() {
             return Err(Failure::usage("txn command does not accept argument"));
         }
+
         let mut lines = std::io::stdin().lock();
         let compare = self.part("compares:", &mut lines, compare)?;
         let success = self.part("success requests (get, put, del):", &mut lines, request)?;
         let failure = self.part("failure requests (get, put, del):", &mut lines, request)?;
+
         let request = pb::TxnRequest { compare, success, failure };
         let reply = ctl.call_kv(request, async |kv, req| kv.txn(req).await).await?.into_inner();
         ctl.print(&Renderings {
@@ -70,6 +72,7 @@ impl Txn {
         if self.interactive {
             say!("{prompt}");
         }
+
         let invalid = |why: String| Failure::new(INVALID_INPUT, why);
         let mut all = Vec::new();
         loop {
@@ -99,6 +102,7 @@ fn compare(line: &str) -> Result<pb::Compare, String> {
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(malformed)?.trim_start();
     let (sign, value) = rest.split_at(rest.find([' ', '"']).ok_or_else(malformed)?);
     let (value, _) = go_quote::unquote(value.trim_start()).ok_or_else(malformed)?;
+
     let result = match sign {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -106,6 +110,7 @@ fn compare(line: &str) -> Result<pb::Compare, String> {
         ">" => CompareResult::Greater,
         _ => return Err(malformed()),
     };
+
     let text = String::from_utf8_lossy(&value);
     let invalid = |_| format!("invalid txn compare request: {line}");
     let decimal = || number(&text).map_err(invalid);
@@ -117,6 +122,7 @@ fn compare(line: &str) -> Result<pb::Compare, String> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(lease_id(&text).map_err(invalid)?)),
         unknown => return Err(format!("{} (unknown target {unknown})", malformed())),
     };
+
     Ok(pb::Compare {
         result: result as i32,
         target: target as i32,
@@ -132,6 +138,7 @@ fn request(line: &str) -> Result<pb::RequestOp, String> {
     if words.len() < 2 {
         return Err(format!("invalid txn compare request: {line}"));
     }
+
     let input_line: InputLine = parse(words).map_err(|_| invalid())?;
     let request = match &input_line {
         InputLine::Get(get) => get.request().map(Request::RequestRange),
@@ -182,9 +189,15 @@ fn json(reply: &pb::TxnResponse) -> String {
         };
         object(&[("Response", object(&[named]))])
     };
+
+    // As in the other responses, a field with its default value is omitted.
     let mut all = Vec::new();
-    all.extend(reply.header.as_ref().map(|header| ("header", header.json())));
-    all.extend(reply.succeeded.then(|| ("succeeded", "true".to_string())));
+    if let Some(header) = &reply.header {
+        all.push(("header", header.json()));
+    }
+    if reply.succeeded {
+        all.push(("succeeded", "true".to_string()));
+    }
     if !reply.responses.is_empty() {
         all.push(("responses", list(responses(reply).map(response))));
     }

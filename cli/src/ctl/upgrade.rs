@@ -29,12 +29,15 @@ impl Upgrade {
         if ctl.format == Format::Fields {
             ctl.format.check_text()?;
         }
+
         let status = self.send(ctl).await?;
+
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
         let simple = |out: &mut Printer| {
             out.line(format_args!("{}", summary(&status)));
             out.table(&COLUMNS, &rows);
         };
+
         // `-w table` prints no summary line, so add the cluster version to each row.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();
         let with_version = |row: &Vec<String>| [&row[..], &[cluster_version(&status)]].concat();
@@ -71,6 +74,7 @@ fn row(member: &UpgradeMember) -> Vec<String> {
     let version = |version: u64| if version == 0 { "unknown".into() } else { version.to_string() };
     let notes = [(!member.connected, "not connected"), (member.hold, "holds the version")];
     let notes: Vec<&str> = notes.into_iter().filter(|note| note.0).map(|note| note.1).collect();
+
     vec![
         format!("{:x}", member.id),
         member.name.escape_debug().to_string(),
@@ -128,10 +132,12 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     if is_finalized(status) {
         return format!("Cluster version {}.", cluster_version(status));
     }
+
     let rollback = match names(status, |member| member.required_version > version) {
         None => "Any member can be rolled back.".to_string(),
         Some(names) => format!("These members can no longer be rolled back: {names}."),
     };
+
     let is_behind = |member: &UpgradeMember| member.supported_version < target || !member.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
@@ -146,15 +152,16 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     } else if let Some(seconds) = status.finalizes_in_seconds {
         format!(
             "The upgrade to cluster version {target} will be finalized automatically after a \
-                 delay of {}. To finalize it now, run {finalize}.",
+             delay of {}. To finalize it now, run {finalize}.",
             delay(seconds)
         )
     } else {
         format!(
             "The upgrade to cluster version {target} will not be finalized automatically. To \
-                 finalize it, run {finalize}."
+             finalize it, run {finalize}."
         )
     };
+
     format!("Cluster version {}. {rollback} {next}", cluster_version(status))
 }
 

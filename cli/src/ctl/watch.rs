@@ -72,6 +72,7 @@ impl Watch {
             (Some(key), end) => std::iter::once(key).chain(end).map(ByteArg::from).collect(),
             (None, None) => self.args.clone(),
         };
+
         let args = match &args[..] {
             [] => return Err(Failure::usage("bad number of arguments")),
             [_] | [_, _] => &args[..],
@@ -87,6 +88,7 @@ impl Watch {
         if self.prefix && args.len() == 2 {
             return Err(Failure::usage("`range_end` and `--prefix` are mutually exclusive"));
         }
+
         let (key, range_end) = kv::range(args, self.prefix, false)?;
         Ok(pb::WatchCreateRequest {
             key,
@@ -103,6 +105,7 @@ impl Watch {
         if self.interactive {
             return run_interactive(ctl, watches).await;
         }
+
         watches.add(self.create()?);
         loop {
             let response = watches.next().await?;
@@ -119,9 +122,14 @@ async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
     // Reading standard input blocks, so it needs its own thread.
     let (line_sender, mut lines) = unbounded_channel();
     quorate_engine::io::threads::spawn("input", move || {
-        let lines = std::io::stdin().lock().lines().map_while(Result::ok);
-        lines.take_while(|line| line_sender.send(line.clone()).is_ok()).for_each(drop);
+        for line in std::io::stdin().lock().lines().map_while(Result::ok) {
+            if line_sender.send(line).is_err() {
+                break;
+            }
+        }
     })?;
+
+    // The command of each watch, indexed by watch ID minus 1.
     let mut execs: Vec<Vec<String>> = Vec::new();
     loop {
         let line = biased_select! {
@@ -137,6 +145,7 @@ async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
         let Some(line) = line else {
             return Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"));
         };
+
         match go_quote::words(&line).map(parse) {
             Some(Ok(InputLine::Watch(watch))) => match watch.create() {
                 Ok(create) => {
@@ -196,6 +205,7 @@ impl Watches<'_> {
             let request_union = Some(RequestUnion::CreateRequest(create.clone()));
             requests.send(pb::WatchRequest { request_union }).expect("the receiver is still alive");
         }
+
         let mut client = WatchClient::new(self.ctl.connection.any_stream().await?);
         let mut stream_request = Request::new(UnboundedReceiverStream::new(sent));
         // Set etcd's `hasleader` header. A member that loses its leader, for example in a
@@ -203,6 +213,7 @@ impl Watches<'_> {
         stream_request
             .metadata_mut()
             .insert("hasleader", "true".parse().expect("a valid header value"));
+
         self.stream = Some((requests, client.watch(stream_request).await?.into_inner()));
         self.has_connected = true;
         Ok(())
@@ -215,6 +226,7 @@ impl Watches<'_> {
             if self.all.iter().all(Option::is_none) {
                 std::future::pending::<()>().await;
             }
+
             let Some((_, stream)) = &mut self.stream else {
                 match self.open().await {
                     Err(failure) if !self.has_connected => return Err(failure),
@@ -223,6 +235,7 @@ impl Watches<'_> {
                 }
                 continue;
             };
+
             match stream.message().await {
                 Ok(Some(response)) => {
                     self.update_resume_revision(&response);
@@ -247,9 +260,11 @@ impl Watches<'_> {
             *slot = None;
         }
         let Some(create) = slot else { return };
+
         let revisions =
             response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
         let next = revisions.max().unwrap_or(response.header.unwrap_or_default().revision) + 1;
+
         // If the watch has an explicit start revision, do not advance it on the `created` response.
         // That response carries the current revision but arrives before the past events, so
         // resuming from it would skip those events.
@@ -275,11 +290,13 @@ fn show(
     } else if response.events.is_empty() {
         say!("progress notify: {revision}");
     }
+
     ctl.print(&Renderings {
         fields: Some(&|out| fields(out, response)),
         json: (ctl.write_out == "json").then(|| json(response)),
         ..Renderings::of(response, &|out| simple(out, response))
     })?;
+
     response.events.iter().try_for_each(|event| run(exec, event, revision, input()))
 }
 
@@ -302,6 +319,7 @@ fn run(
         .env("ETCD_WATCH_KEY", go_quote::quote(&kv.key))
         .env("ETCD_WATCH_VALUE", go_quote::quote(&kv.value))
         .status();
+
     let why = match ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => status.to_string(),

@@ -152,7 +152,8 @@ fn time(text: &str) -> Result<Target, String> {
         format!("{error}: expected an RFC 3339 time such as 2026-12-17T21:24:40Z")
     })?;
     let from_ms = u64::try_from(time.timestamp_millis()).unwrap_or(0);
-    Ok(Target::Time { from_ms, until_ms: from_ms + if text.contains('.') { 0 } else { 999 } })
+    let until_ms = if text.contains('.') { from_ms } else { from_ms + 999 };
+    Ok(Target::Time { from_ms, until_ms })
 }
 
 fn to_the_second(time_ms: u64) -> String {
@@ -175,7 +176,9 @@ impl Backup {
                         continuous::verify(&place.location, &state.selection(*allow_incomplete))
                             .await;
                     let verified = verified.map_err(|error| format!("{name}: {error}"))?;
-                    let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
+
+                    let report = &verified.report;
+                    let default = &report.keyspaces[0];
                     Ok(Exit::print(format!(
                         "history {}: verified the base snapshot at revision {} and {} changes made \
                          after that snapshot\n{}checked {} objects\n",
@@ -209,6 +212,7 @@ fn extent(bases: &[BaseListing]) -> String {
     let (Some(first), Some(last)) = (bases.first(), bases.last()) else {
         return "no restorable revisions were found".to_string();
     };
+
     let has_gaps = bases.windows(2).any(|pair| pair[1].first_revision - 1 > pair[0].last_revision);
     format!(
         "revisions {} to {}, {} to {}, {}{}",
@@ -236,6 +240,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
                 );
             }
         }
+
         for (from_ms, until_ms) in &history.covered {
             push_line!(out, "  covered: {} to {}", format_time(*from_ms), format_time(*until_ms));
         }
@@ -248,6 +253,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
                 outage.reason
             );
         }
+
         for (keyspace, problem) in &history.keyspaces {
             let state = match keyspace.revision {
                 0 => "not in the backup".to_string(),
@@ -257,12 +263,14 @@ fn list(histories: &[HistoryListing]) -> Exit {
             push_line!(out, "  keyspace {}: {state}{}", keyspace.name, problem.unwrap_or_default());
         }
     }
+
     let problems =
         histories.iter().filter_map(|listing| Some(error_line(listing.problem.as_ref()?)));
     let problems: String = problems.collect();
     if problems.is_empty() {
         return Exit::print(out);
     }
+
     print!("{}", crate::common::terminal::for_output(out));
     Exit::fail(1, problems)
 }
@@ -272,21 +280,32 @@ impl BackupRun {
         let mut connection = self.connection.clone();
         connection.ask_password("Password: ", Input::Free)?;
         let stop = interrupted().map_err(|error| format!("cannot handle signals: {error}"))?;
+
         let place = self.flags.open(&self.place, Purpose::Write)?;
         let io = tokio_backend::io(tokio::runtime::Handle::current());
-        let (lag, snapshot_every, keep, once) =
-            (self.lag, self.snapshot_every, self.keep, self.once);
-        let request_timeout = connection.command_timeout;
-        let (clock, metrics_file) = (io.clock.clone(), self.metrics_file.clone());
+        let output = Output {
+            clock: io.clock.clone(),
+            metrics_file: self.metrics_file.clone(),
+            has_failed: AtomicBool::new(false),
+        };
+        let options = Options {
+            lag: self.lag,
+            snapshot_every: self.snapshot_every,
+            keep: self.keep,
+            request_timeout: connection.command_timeout,
+            once: self.once,
+        };
         let backup = continuous::Backup {
-            connector: Arc::new(Cluster { connection, waits: once }),
-            observer: Arc::new(Output { clock, metrics_file, has_failed: AtomicBool::new(false) }),
+            connector: Arc::new(Cluster { connection, waits: self.once }),
+            observer: Arc::new(output),
             clock: io.clock,
             entropy: io.entropy,
-            options: Options { lag, snapshot_every, keep, request_timeout, once },
+            options,
         };
+
         let outcome = continuous::run(&place.location, backup, stop).await;
         place.close().await;
+
         let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
         let lines = unfollowed.iter().map(|(name, why)| {
             error_line(&format!("keyspace {name} is not backed up to its latest revision: {why}"))
@@ -316,12 +335,16 @@ impl Connector for Cluster {
         Box::pin(async move {
             let mut connection = self.connection.clone();
             connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
+
             // Limit the time of the whole connection attempt. `stream_channel` sets no request
             // timeout, so its Authenticate request could otherwise wait forever.
             let limit = connection.command_timeout * 2 + connection.dial_timeout;
+
+            // Dialing is retried for `command_timeout`, so 0 allows a single attempt.
             if !self.waits && !connection.dial_timeout.is_zero() {
                 connection.command_timeout = Duration::ZERO;
             }
+
             let channel = tokio::time::timeout(limit, connection.stream_channel(endpoint)).await;
             Ok(continuous::Connection::new(
                 channel.map_err(|_| format!("no response within {limit:?}"))??,
@@ -344,13 +367,15 @@ impl Observer for Output {
     fn status(&self, status: &Status) {
         let Some(file) = &self.metrics_file else { return };
         let partial = with_suffix(file, "part");
+
         // Write and then rename, so that a concurrent scrape never reads a partial file.
         let written = std::fs::write(&partial, metrics(status))
             .and_then(|()| std::fs::set_permissions(&partial, Permissions::from_mode(METRICS_MODE)))
             .and_then(|()| std::fs::rename(&partial, file));
-        if let (false, Err(error)) =
-            (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)
-        {
+
+        // Warn only at the first of a series of failures.
+        let had_failed = self.has_failed.swap(written.is_err(), Ordering::Relaxed);
+        if !had_failed && let Err(error) = written {
             self.log(&format!("warning: cannot write {}: {error}", file.display()));
         }
     }
@@ -379,10 +404,11 @@ fn metrics(status: &Status) -> String {
     ] {
         page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
     }
+
     let help = "Number of cleanup runs that failed to delete some expired backup objects.";
     page.one("quorate_backup_prune_failures_total", Type::Counter, help, status.prune_failures);
-    let (followed, revision) =
-        ("quorate_backup_keyspace_followed", "quorate_backup_keyspace_revision");
+
+    let followed = "quorate_backup_keyspace_followed";
     page.family(
         followed,
         Type::Gauge,
@@ -391,9 +417,12 @@ fn metrics(status: &Status) -> String {
     for keyspace in &status.keyspaces {
         page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
     }
+
+    let revision = "quorate_backup_keyspace_revision";
     page.family(revision, Type::Gauge, "Newest backed-up revision of the keyspace.");
     for keyspace in &status.keyspaces {
         page.value(revision, &[("keyspace", &keyspace.name)], keyspace.revision);
     }
+
     page.finish()
 }

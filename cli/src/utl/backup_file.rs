@@ -39,11 +39,13 @@ impl WalFlags {
     /// error.
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
+
         // Decompress the file if necessary. The temporary copy is deleted when this function
         // returns, but stays readable through the open file handle.
         let readable = UnpackedFile::of(file, None).map_err(RestoreError::NoSource)?;
         let source = backup::open_with(&disk, &readable.path, &readable.wal(self.source()))
             .map_err(|error| RestoreError::NoSource(readable.explain(error)))?;
+
         let replayed = match &source {
             Source::Store(store) => store.replayed(),
             Source::Snapshot(_) => None,
@@ -76,6 +78,7 @@ fn state(
         text += &format!(", {entries} entries replayed from the WAL in {}", dir.display());
     }
     text.push('\n');
+
     let named = &keyspaces[1..];
     for keyspace in named.iter().take(LISTED_MAX) {
         text += &format!("  keyspace {:?}: revision {}\n", keyspace.info.name, keyspace.revision);
@@ -83,8 +86,7 @@ fn state(
     if named.len() > LISTED_MAX {
         let more = named.len() - LISTED_MAX;
         text += &format!(
-            "  and {more} more; run `snapshot status --keyspaces` to list all \
-                          keyspaces\n"
+            "  and {more} more; run `snapshot status --keyspaces` to list all keyspaces\n"
         );
     }
     text
@@ -109,15 +111,18 @@ fn age(timestamp: Timestamp, now_seconds: u64) -> String {
         || "an invalid time".into(),
         |time| time.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
     );
+
     let age = match now_seconds.saturating_sub(then) {
         seconds @ ..60 => format!("{seconds}s"),
         seconds @ ..3600 => format!("{}m{}s", seconds / 60, seconds % 60),
         seconds @ ..86_400 => format!("{}h{}m", seconds / 3600, seconds % 3600 / 60),
         seconds => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3600),
     };
-    match timestamp.is_recorded {
-        true => format!("age {age} (as of {time})"),
-        false => format!("age {age} or more (file modified at {time})"),
+
+    if timestamp.is_recorded {
+        format!("age {age} (as of {time})")
+    } else {
+        format!("age {age} or more (file modified at {time})")
     }
 }
 

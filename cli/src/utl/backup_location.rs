@@ -80,12 +80,14 @@ impl LocationFlags {
     pub fn open(&self, name: &str, purpose: Purpose<'_>) -> Result<OpenLocation, String> {
         crate::common::parse_args::refuse_dash(name).map_err(|why| format!("{name}: {why}"))?;
 
-        let directory = name.strip_prefix("file://").or((!name.contains("://")).then_some(name));
+        let directory =
+            if name.contains("://") { name.strip_prefix("file://") } else { Some(name) };
         let opened = match directory {
             Some(directory) => open_directory(Path::new(directory), purpose),
             None => open_bucket(name),
         };
         let (inner, prefix) = opened.map_err(|why| format!("{name}: {why}"))?;
+
         let store = Arc::new(Store {
             inner,
             prefix,
@@ -93,9 +95,11 @@ impl LocationFlags {
             timeout: self.store_timeout,
             aborts: Mutex::default(),
         });
+
         // Try several parents for the scratch directory, because a container image may have no
         // temporary directory.
-        let (temporary, current) = (std::env::temp_dir(), Path::new("."));
+        let temporary = std::env::temp_dir();
+        let current = Path::new(".");
         let candidates: Vec<&Path> = match (&self.scratch_dir, purpose) {
             (_, Purpose::List) => Vec::new(),
             (Some(chosen), _) => vec![chosen],
@@ -106,7 +110,9 @@ impl LocationFlags {
                 preferred.into_iter().chain([&temporary, current]).collect()
             }
         };
-        let scratch = (!candidates.is_empty()).then(|| Scratch::create(&candidates)).transpose()?;
+        let scratch =
+            if candidates.is_empty() { None } else { Some(Scratch::create(&candidates)?) };
+
         let path = scratch.as_ref().map(|scratch| scratch.path.clone()).unwrap_or_default();
         let location = Location { store: store.clone(), disk: Arc::new(OsDisk), scratch: path };
         Ok(OpenLocation { location, store, _scratch: scratch })
@@ -136,15 +142,16 @@ fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, Stri
         std::fs::create_dir_all(directory).map_err(text)?;
         make_histories_private(directory);
         remove_partial_files(directory);
-    } else if !directory
-        .metadata()
-        .map_err(|error| format!("there is no backup at this location: {error}"))?
-        .is_dir()
-    {
-        return Err(
-            "a continuous backup must be a directory, but this location is a file".to_string()
-        );
+    } else {
+        let metadata = directory
+            .metadata()
+            .map_err(|error| format!("there is no backup at this location: {error}"))?;
+        if !metadata.is_dir() {
+            let why = "a continuous backup must be a directory, but this location is a file";
+            return Err(why.to_string());
+        }
     }
+
     let store = LocalFileSystem::new_with_prefix(directory).map_err(text)?;
     Ok((Box::new(store.with_fsync(true).with_automatic_cleanup(true)), Key::default()))
 }
@@ -155,10 +162,12 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
                    install a release package or build with --features cloud";
         return Err(why.to_string());
     }
+
     // Install a default crypto provider, because rustls does not choose one when several are
     // compiled in.
     let provider = quorate_engine::tls::suites::provider(&TlsOptions::default())?;
     let _ = rustls::crypto::CryptoProvider::clone(&provider).install_default();
+
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     object_store::parse_url_opts(&url::Url::parse(url).map_err(text)?, options(variables))
@@ -175,6 +184,7 @@ fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, St
         ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
             || name == "IDENTITY_ENDPOINT"
     };
+
     // Effectively disable the HTTP client's timeout, which would limit the total time of a
     // download. `Store` has its own timeout, which expires only when no data arrives.
     let defaults = [("timeout".to_string(), "30days".to_string())];
@@ -242,7 +252,10 @@ impl Drop for Upload<'_> {
         let Some(mut upload) = self.upload.take() else { return };
         let limit = self.store.timeout;
         let mut aborts = self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Collect the aborts that have ended, so that the set does not grow in a long backup.
         while aborts.try_join_next().is_some() {}
+
         aborts.spawn(async move {
             if let Err(error) = with_timeout(limit, upload.abort()).await {
                 eprintln!(
@@ -257,15 +270,18 @@ impl Drop for Upload<'_> {
 /// Returns the next part of an upload, and whether it is the last part. `rest` carries the end of a
 /// chunk over to the following part.
 async fn next_part(chunks: Chunks<'_>, rest: &mut Bytes) -> Result<(PutPayload, bool), String> {
-    let (mut part, mut bytes) = (Vec::<Bytes>::new(), 0);
+    let mut part = Vec::<Bytes>::new();
+    let mut bytes = 0;
     while bytes < PART_BYTES {
         if rest.is_empty() {
             let Some(chunk) = chunks.next() else { break };
             *rest = chunk?;
         }
+
         let taken = rest.len().min(PART_BYTES - bytes);
         part.push(rest.split_to(taken));
         bytes += taken;
+
         // Yield after each chunk, because `chunks.next()` compresses data on this thread, and the
         // backup's watch streams run on the same thread.
         tokio::task::yield_now().await;
@@ -285,10 +301,12 @@ impl Store {
         if is_last {
             return with_timeout(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
         }
+
         let upload =
             with_timeout(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
         let mut guard = Upload { store: self, upload: None };
         let upload = guard.upload.insert(upload);
+
         while part.content_length() > 0 {
             with_timeout(limit, upload.put_part(part)).await.map_err(text)?;
             if is_last {
@@ -296,6 +314,7 @@ impl Store {
             }
             (part, is_last) = next_part(chunks, &mut rest).await?;
         }
+
         with_timeout(limit, upload.complete()).await.map_err(text)?;
         guard.upload = None;
         Ok(())
@@ -304,22 +323,29 @@ impl Store {
     /// Downloads an object. There is no time limit while data keeps arriving, and a broken request
     /// is resumed at its last offset.
     async fn download(&self, key: Key, sink: Sink<'_>) -> Result<(), String> {
-        let (mut offset, mut version, mut attempts) = (0, None, 0);
+        let mut offset = 0;
+        let mut version = None;
+        let mut attempts = 0;
+
         loop {
+            // With `if_match`, a resumed download fails if the object has been replaced meanwhile.
             let range = (offset > 0).then_some(GetRange::Offset(offset));
             let options = GetOptions { range, if_match: version.clone(), ..GetOptions::default() };
             attempts += 1;
+
             let error = match with_timeout(self.timeout, self.inner.get_opts(&key, options)).await {
                 Ok(answer) => {
                     let size = answer.meta.size;
                     version.clone_from(&answer.meta.e_tag);
+
                     let mut body = answer.into_stream();
                     loop {
                         match with_timeout(self.timeout, async { body.next().await.transpose() })
                             .await
                         {
                             Ok(Some(chunk)) => {
-                                (offset, attempts) = (offset + chunk.len() as u64, 0);
+                                offset += chunk.len() as u64;
+                                attempts = 0;
                                 sink(chunk)?;
                             }
                             _ if offset >= size => return Ok(()),
@@ -333,6 +359,7 @@ impl Store {
                 Err(error @ object_store::Error::Generic { .. }) => text(error),
                 Err(error) => return Err(text(error)),
             };
+
             if attempts >= DOWNLOAD_ATTEMPTS {
                 return Err(error);
             }
@@ -344,6 +371,7 @@ impl ObjectStore for Store {
     fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
         Box::pin(async move {
             let mut found = Vec::new();
+
             if let Some(root) = &self.directory {
                 let mut objects = directory::list(root.clone());
                 while let Some(object) =
@@ -355,6 +383,7 @@ impl ObjectStore for Store {
                 }
                 return Ok(found);
             }
+
             let mut objects = self.inner.list(Some(&self.prefix));
             while let Some(object) =
                 with_timeout(self.timeout, async { objects.next().await.transpose() })
@@ -426,12 +455,14 @@ impl Scratch {
                 let _ = std::fs::remove_dir_all(entry.path());
             }
         }
+
         let mut random = [0; 8];
         SystemRandom::new()
             .fill(&mut random)
             .map_err(|_| std::io::Error::other("cannot generate a random name"))?;
         let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
         DirBuilder::new().mode(0o700).create(&path)?;
+
         let lock = File::open(&path)?;
         // The lock keeps other processes from removing this directory as abandoned. Ignore a
         // failure: on a file system without locks, other processes cannot lock the directory
@@ -450,7 +481,9 @@ impl Drop for Scratch {
 /// Returns a path for a temporary file of this process, and removes such files left by killed
 /// processes.
 pub fn temporary(what: &str) -> PathBuf {
-    let dir = Some(std::env::temp_dir()).filter(|dir| dir.is_dir()).unwrap_or_else(|| ".".into());
+    let dir = std::env::temp_dir();
+    let dir = if dir.is_dir() { dir } else { ".".into() };
+
     let prefix = format!("quorate-{what}-");
     for entry in entries(&dir) {
         let name = entry.file_name();
@@ -460,6 +493,7 @@ pub fn temporary(what: &str) -> PathBuf {
             let _ = std::fs::remove_file(entry.path());
         }
     }
+
     dir.join(format!("{prefix}{}", std::process::id()))
 }
 

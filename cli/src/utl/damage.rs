@@ -57,6 +57,7 @@ impl Salvage {
             return Err(format!("{} exists: choose another file name", file.display()).into());
         }
         let paths = self.paths(&**disk, &file)?;
+
         // Salvaging uses temporary store files. Remove any that an interrupted run left behind.
         let clean_up = || paths.iter().for_each(|paths| _ = disk.unlink(&paths.scratch));
         clean_up();
@@ -69,6 +70,7 @@ impl Salvage {
         if ![0, self.data_dir.len()].contains(&self.wal_dir.len()) {
             return Err("give one --wal-dir for each --data-dir, in the same order, or none".into());
         }
+
         let mut paths = Vec::new();
         for (at, data_dir) in self.data_dir.iter().enumerate() {
             if self.data_dir[..at].contains(data_dir) {
@@ -78,9 +80,11 @@ impl Salvage {
             if !disk.exists(&store)? {
                 return Err(format!("there is no member data in {}", data_dir.display()).into());
             }
+
             let recorded = || boot::last_wal_dir(disk, data_dir).ok().flatten();
             let wal_dir = self.wal_dir.get(at).cloned().or_else(recorded);
             let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
+
             let scratch = with_suffix(file, &format!("salvaging-{at}"));
             paths.push(SalvagePaths { store, wal_dir, scratch });
         }
@@ -96,6 +100,7 @@ impl Salvage {
         let at_damaged_entry =
             if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
         let mut salvaged = salvage_all(disk, paths, at_damaged_entry)?;
+
         let root_password = password::generate()?;
         salvaged.set_root_password(&password::hash(&root_password)?)?;
 
@@ -106,6 +111,7 @@ impl Salvage {
         missing.extend(image.missing().iter().map(|missing_keyspace| {
             format!("keyspace {}: everything; {}", missing_keyspace.name, missing_keyspace.reason)
         }));
+
         // These warnings say that the end of the WAL is unreadable. That part may have held
         // acknowledged writes, so report the warnings as missing data.
         for source in &salvaged.sources {
@@ -113,12 +119,14 @@ impl Salvage {
                 source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
             );
         }
+
         eprint!("{}", super::backup_file::warnings(&image.warnings(), &[]));
         write_image(disk, image, file)?;
         if missing.is_empty() {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
             return Ok(Exit::print(out));
         }
+
         let mut out: String =
             missing.iter().map(|line| format!("missing: {}\n", one_line(line))).collect();
         if has_new_password {
@@ -142,9 +150,11 @@ impl Discard {
         let Some((member, root)) = boot::whose(disk, data_dir, wal_dir.as_deref())? else {
             return Err(format!("there is no member data in {}", data_dir.display()).into());
         };
+
         let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
         let mut config = BootConfig::new(data_dir, core, Bootstrap::Never);
         config.wal_dir = wal_dir.clone();
+
         let discarded =
             discard_damaged_entries(disk, &config, !self.accept_data_loss).map_err(|error| {
                 match error {
@@ -157,6 +167,7 @@ impl Discard {
                 "nothing to discard: the Raft log entries that the member needs are intact\n",
             ));
         }
+
         let verb = if self.accept_data_loss { "discarded" } else { "would discard" };
         let mut out = String::new();
         for it in discarded {
@@ -166,17 +177,19 @@ impl Discard {
                 None if group == quorate::kv::types::GroupId::ROOT => DEFAULT_KEYSPACE.into(),
                 None => format!("with internal ID {group}"),
             };
-            let state = match it.commit >= first {
-                true => format!(
+            let state = if it.commit >= first {
+                format!(
                     "entries up to index {} were committed, and later entries may also have been \
                      committed",
                     it.commit
-                ),
-                false => "they may have been committed".into(),
+                )
+            } else {
+                "they may have been committed".into()
             };
             out +=
                 &format!("keyspace {name}: {verb} log entries {first} to {}; {state}\n", it.last);
         }
+
         if self.accept_data_loss {
             return Ok(Exit::print(out));
         }

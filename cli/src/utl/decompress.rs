@@ -35,29 +35,35 @@ impl UnpackedFile {
                 file.display()
             ));
         }
-        let mut magic = [0; 4];
-        let opened = File::open(file).ok().filter(|file| file.read_exact_at(&mut magic, 0).is_ok());
-        let Some(packed) = opened.filter(|_| magic == ZIP || magic.starts_with(&GZIP)) else {
+
+        let Some((packed, is_zip)) = open_if_compressed(file) else {
             // Resolve links and `..`, so that the WAL next to the file is found however the path is
             // spelled.
             let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_path_buf());
             return Ok(UnpackedFile { path, packed: None });
         };
+
         let mut path = temporary("unpacked");
-        if let (Some(dir), Some(name)) = (dir.filter(|dir| dir.is_dir()), path.file_name()) {
+        if let Some(dir) = dir
+            && dir.is_dir()
+            && let Some(name) = path.file_name()
+        {
             path = dir.join(name);
         }
         let failed = |error: &dyn Error| {
             format!("cannot unpack {} into {}: {error}", file.display(), path.display())
         };
+
         // Remove any copy left by a killed process that had the same PID. Create the new copy
         // readable only by its owner, because it holds the cluster's secrets.
         let _ = std::fs::remove_file(&path);
         let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let mut copy = copy.map_err(|error| failed(&error))?;
+
+        // Create the result first, because dropping it removes the copy if unpacking fails.
         let readable = UnpackedFile { path: path.clone(), packed: Some(file.to_path_buf()) };
         let _progress = Progress::of_reading("unpack", file, 1);
-        unpack(packed, magic == ZIP, &mut copy).map_err(|error| failed(&*error))?;
+        unpack(packed, is_zip, &mut copy).map_err(|error| failed(&*error))?;
         Ok(readable)
     }
 
@@ -88,13 +94,26 @@ impl Drop for UnpackedFile {
     }
 }
 
+/// Returns the open file and whether it is a zip archive, or `None` unless it can be read and is
+/// compressed.
+fn open_if_compressed(path: &Path) -> Option<(File, bool)> {
+    let file = File::open(path).ok()?;
+    let mut magic = [0; 4];
+    file.read_exact_at(&mut magic, 0).ok()?;
+
+    let is_zip = magic == ZIP;
+    (is_zip || magic.starts_with(&GZIP)).then_some((file, is_zip))
+}
+
 /// Decompresses `packed` into `copy`, and verifies the archive's checksum.
 fn unpack(packed: File, is_zip: bool, copy: &mut File) -> Result<(), Box<dyn Error>> {
     let modified = packed.metadata()?.modified()?;
-    match is_zip {
-        true => unzip(packed, copy)?,
-        false => drop(io::copy(&mut MultiGzDecoder::new(packed), copy)?),
+    if is_zip {
+        unzip(packed, copy)?;
+    } else {
+        io::copy(&mut MultiGzDecoder::new(packed), copy)?;
     }
+
     // Give the copy the original's modification time, because the tools use that time to report the
     // age of an etcd snapshot.
     Ok(copy.set_modified(modified)?)
@@ -103,7 +122,9 @@ fn unpack(packed: File, is_zip: bool, copy: &mut File) -> Result<(), Box<dyn Err
 fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
     let mut buffer = vec![0; RECOMMENDED_BUFFER_SIZE];
     let archive = ZipArchive::from_file(packed, &mut buffer)?;
-    let (mut entries, mut found) = (archive.entries(&mut buffer), None);
+
+    let mut entries = archive.entries(&mut buffer);
+    let mut found = None;
     while let Some(entry) = entries.next_entry()? {
         // macOS adds an attribute file under `__MACOSX/` for each file.
         if entry.is_dir() || entry.file_path().as_ref().starts_with(b"__MACOSX/") {
@@ -121,6 +142,7 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
             );
         }
     }
+
     let (position, method) = found.ok_or("the archive has no file")?;
     let entry = archive.get_entry(position)?;
     let content: Box<dyn io::Read> = match method {
@@ -134,6 +156,7 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
             .into());
         }
     };
+
     io::copy(&mut entry.verifying_reader(content), copy)?;
     Ok(())
 }

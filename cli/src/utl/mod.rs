@@ -200,24 +200,26 @@ fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, 
 /// that other user could not read the files that root writes.
 fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
-    match user == 0 && owner != 0 {
-        true => Err(format!(
+    if user == 0 && owner != 0 {
+        return Err(format!(
             "directory {} belongs to user ID {owner}, who could not read the files that this \
              command would create as root. Run the command as the directory's owner instead: \
              runuser -u USER_NAME -- COMMAND",
             data_dir.display()
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// Defragments a stopped member's store. `ctl defrag --data-dir` also calls this, to match etcdctl
 /// 3.4 and 3.5.
 pub(super) fn defrag(data_dir: &Path) -> Result<Exit, String> {
     check_owner(data_dir, rustix::process::geteuid().as_raw())?;
+
     let _progress = Progress::of_reading("defrag", &data_dir.join("member/snap/db"), 1);
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let done = rewrite(&disk, data_dir).map_err(|error| error.to_string())?;
+
     let [before, after] = [done.0, done.1].map(human_bytes);
     let directory = data_dir.display();
     Ok(Exit::print(format!(
@@ -235,6 +237,7 @@ impl Cli {
     fn run(&self, version: String) -> Result<Exit, String> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let format = Format::named(&self.write_out)?;
+
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
             Command::Completion(completion) => {

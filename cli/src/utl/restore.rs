@@ -96,16 +96,19 @@ impl Restore {
                  required with --mark-compacted\n",
             ));
         }
+
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         let (mut config, warnings) = match server_config(self.server_flags(), []) {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
+
         // Use `--initial-cluster` exactly as given, as etcdutl does. This overrides
         // `server_config`, which replaces the flag's default value with a member list that matches
         // `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|error| error.to_string())?;
+
         // Never overwrite an existing store, whichever member it belongs to.
         let taken = disk.exists(&config.data_dir.join("member/snap/db"));
         if taken.map_err(|error| error.to_string())? {
@@ -115,17 +118,20 @@ impl Restore {
                  directory away, or choose another --data-dir"
             ));
         }
+
         let runtime = crate::common::tool_runtime()?;
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(server::boot_config(&config, &io))?;
         let Bootstrap::New { members, .. } = boot.bootstrap else {
             unreachable!("an empty data directory always bootstraps a new cluster")
         };
+
         let (node, incarnation) = (boot.core.node, boot.core.incarnation);
         let mut wanted = RestoreConfig::new(&config.data_dir, members, node, incarnation);
         wanted.wal_dir = config.wal_dir.clone();
         wanted.skip_revisions = self.bump_revision;
         wanted.wall_ms = io.clock.wall_ms();
+
         let (done, state) = if is_location(&self.file) {
             self.restore_continuous(&disk, &runtime, &wanted)?
         } else {
@@ -133,6 +139,7 @@ impl Restore {
             eprint!("{}", describe_restored(&self.file, &done));
             (done, String::new())
         };
+
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
         text.push_str(&state);
         for member in &wanted.members {
@@ -146,7 +153,9 @@ impl Restore {
             )
             .expect("writing to a String cannot fail");
         }
-        let (file, directory) = (self.file.display(), config.data_dir.display());
+
+        let file = self.file.display();
+        let directory = config.data_dir.display();
         let revision = done.keyspaces[0].revision + self.bump_revision.unwrap_or(0);
         writeln!(text, "restored snapshot {file} into {directory}: revision {revision}")
             .expect("writing to a String cannot fail");
@@ -162,13 +171,16 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<(RestoreReport, String), String> {
         let name = self.file.to_string_lossy();
+
         // Put the scratch directory next to the data directory. The uncompressed backup is about as
         // large as the data directory, so that file system is the most likely to have space.
         let parent = wanted.data_dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         let place = self.state.place.open(&name, Purpose::Read(parent.or(Some(Path::new(".")))))?;
+
         let selection = self.state.selection(self.allow_incomplete);
         let prepared = runtime.block_on(continuous::prepare(&place.location, &selection));
         let mut prepared = prepared.map_err(|error| format!("{name}: {error}"))?;
+
         let done = backup::restore_source(disk, &mut prepared, &self.options(), wanted);
         Ok((done.map_err(|error| error.to_string())?, describe(&prepared.report)))
     }
@@ -179,6 +191,7 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<RestoreReport, String> {
         self.state.refuse_for_file()?;
+
         // Unpack a compressed snapshot next to the data directory, whose file system must have
         // space for the data anyway. The temporary directory may be too small.
         let data_dir = std::path::absolute(&wanted.data_dir).map_err(|error| error.to_string())?;
@@ -186,6 +199,7 @@ impl Restore {
         let readable = UnpackedFile::of(&self.file, data_dir.parent().filter(is_writable))?;
         let options =
             RestoreOptions { wal: readable.wal(self.source_wal.source()), ..self.options() };
+
         // The file is read once for its hash and once for its contents.
         let passes = if self.skip_hash_check { 1 } else { 2 };
         let _progress = Progress::of_reading("restore", &readable.path, passes);
@@ -211,6 +225,7 @@ impl Restore {
             flag.push(value);
             flags.push(flag);
         };
+
         flag("name", self.name.clone().into());
         flag("initial-cluster", self.initial_cluster.clone().into());
         flag("initial-cluster-token", self.initial_cluster_token.clone().into());

@@ -43,11 +43,15 @@ fn print_row(
 pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
     let source = wal.open(file).map_err(text)?;
-    let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
+    let held = source.keyspaces().map_err(text)?;
+    let missing = source.missing().map_err(text)?;
+
     let is_terminal = crate::common::terminal::stdout_is_terminal();
     let no_quota = if is_terminal { "none" } else { "-" };
     let size: fn(u64) -> String = if is_terminal { human_limit } else { human_bytes };
-    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+
+    let mut rows = Vec::new();
+    let mut objects = Vec::new();
     for KeyspaceSummary { info, revision, replicas, .. } in &held {
         let phase = format!("{:?}", info.phase).to_lowercase();
         objects.push(json!({
@@ -61,10 +65,12 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
         let quota = if info.quota_bytes > 0 { size(info.quota_bytes) } else { no_quota.into() };
         rows.push(vec![info.name.clone(), phase, revision.to_string(), replicas, quota]);
     }
+
     for MissingKeyspace { name, reason } in &missing {
         objects.push(json!({ "name": name, "state": "missing", "reason": reason }));
         rows.push([name.as_str(), "missing", "-", "-", "-"].map(String::from).to_vec());
     }
+
     let table: Table<'_> = (&["KEYSPACE", "STATE", "REVISION", "REPLICAS", "QUOTA"], rows);
     let renderings = Renderings {
         simple: &|out| out.rows_or_table(&table),
@@ -81,6 +87,7 @@ pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, Strin
     let progress = Progress::of_reading("status", file, 1);
     let now = source.status().map_err(|error| error.to_string())?;
     drop(progress);
+
     let cells = [
         format!("{:x}", now.hash),
         now.revision.to_string(),
@@ -99,6 +106,7 @@ pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, Strin
         "totalKey": now.total_keys,
         "totalSize": now.total_bytes,
     });
+
     let names = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"];
     print_row(format, (&names, vec![cells.to_vec()]), &fields, &json)
 }
@@ -110,17 +118,17 @@ fn open_members(
     wal_dirs: &[PathBuf],
 ) -> Result<Vec<StoreSource>, String> {
     if !wal_dirs.is_empty() && wal_dirs.len() != data_dirs.len() {
-        return Err(
-            "give one --wal-dir for each --data-dir, in the same order, or omit --wal-dir \
-                    entirely"
-                .into(),
-        );
+        let why = "give one --wal-dir for each --data-dir, in the same order, or omit --wal-dir \
+                   entirely";
+        return Err(why.into());
     }
+
     let open = |(at, data_dir): (usize, &PathBuf)| {
         let store = data_dir.join("member/snap/db");
         if !disk.exists(&store).map_err(|error| error.to_string())? {
             return Err(format!("there is no member data in {}", data_dir.display()));
         }
+
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
@@ -133,6 +141,7 @@ fn open_members(
             error => error.to_string(),
         })
     };
+
     data_dirs.iter().enumerate().map(open).collect()
 }
 
@@ -151,8 +160,10 @@ pub fn save(
     {
         return Err(format!("{} exists: choose another file name", file.display()));
     }
+
     let stores = open_members(disk, data_dirs, wal_dirs)?;
     let (image, origins) = Image::newest_of(&stores).map_err(text)?;
+
     let names = stores[origins[&GroupId::ROOT]].listed().map_err(text)?;
     let mut err = String::new();
     for (group, &at) in &origins {
@@ -162,6 +173,7 @@ pub fn save(
         let from = data_dirs[at].display();
         err += &format!("keyspace {name:?}: revision {revision}, from {from}\n");
     }
+
     for (store, data_dir) in stores.iter().zip(data_dirs) {
         let warnings = store.warnings().map_err(text)?.into_iter();
         let warnings: Vec<_> = warnings.map(|it| format!("{}: {it}", data_dir.display())).collect();
@@ -241,6 +253,7 @@ pub fn hash(
             ReadError::Storage(error) => error.to_string(),
         })
     };
+
     let progress = Progress::of_reading("hashkv", file, 1);
     let hash = match source {
         Source::Store(store) => {
@@ -254,6 +267,7 @@ pub fn hash(
         }
     };
     drop(progress);
+
     let cells =
         [hash.hash.to_string(), hash.hash_revision.to_string(), hash.compact_revision.to_string()];
     let fields = |out: &mut Printer| {
@@ -266,6 +280,7 @@ pub fn hash(
         "hashRevision": hash.hash_revision,
         "compactRevision": hash.compact_revision,
     });
+
     let names = ["HASH", "HASH REVISION", "COMPACT REVISION"];
     print_row(format, (&names, vec![cells.to_vec()]), &fields, &json)
 }
@@ -280,6 +295,7 @@ fn scratch_store(disk: &Arc<dyn Disk>, file: &Path) -> Result<Store, String> {
             Store::create(disk.clone(), &path, StoreIdentity::default(), StoreOptions::default())?;
         disk.unlink(&path).map(|()| store)
     };
+
     create(file).or_else(|_| create(&std::env::temp_dir().join("quorate"))).map_err(|error| {
         format!("cannot create a temporary file: {error}. Set TMPDIR to a writable directory")
     })

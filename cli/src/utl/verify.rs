@@ -27,9 +27,13 @@ pub fn verify(
     data_dir: &Path,
     wal_dir: Option<&Path>,
 ) -> Result<Exit, Box<dyn Error>> {
-    let (data_dir, wal_dir) = (data_dir.to_path_buf(), wal_dir.map(Path::to_path_buf));
-    let location = Location { data_dir, wal_dir, fallback_data_dir: None };
+    let location = Location {
+        data_dir: data_dir.to_path_buf(),
+        wal_dir: wal_dir.map(Path::to_path_buf),
+        fallback_data_dir: None,
+    };
     let path = location.data_dir.join("member/snap/db");
+
     match startup::plan(&disk, &location)?.action {
         Action::Serve => verify_member(&disk, location),
         Action::TakeOver => verify_etcd(&disk, &path),
@@ -53,15 +57,18 @@ fn verify_etcd(disk: &Arc<dyn Disk>, path: &Path) -> Result<Exit, Box<dyn Error>
 fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<dyn Error>> {
     // Lock the directory, because concurrent writes by another process would look like corruption.
     let _lock = boot::lock_existing(&**disk, &location.data_dir)?;
+
     let path = location.data_dir.join("member/snap/db");
     evict(&**disk, &location.data_dir.join("member/snap"));
     let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?;
     let mut exit = report_to_exit(&path, &store.verify()?);
+
     let member = store.identity();
     let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
     let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
     config.wal_dir = location.wal_dir;
     evict(&**disk, &config.wal_path());
+
     if exit.code != 0 {
         // The store is damaged, so the server's startup checks cannot run. Scan the WAL directly
         // instead.
@@ -72,9 +79,11 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         exit.err.insert_str(0, &wal);
         return Ok(exit);
     }
+
     for group in store.group_metas().into_keys() {
         Keyspace::open(group, &store)?.verify()?;
     }
+
     let wal = boot::check(disk, &config).map_err(|error| startup::explain(&error))?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
     if store.had_one_checkpoint() {
@@ -91,6 +100,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
+
     // Damage to the last WAL write cannot be told apart from a write that a power failure
     // interrupted (a torn write). Such damage therefore causes only a warning.
     let (damaged, torn): (Vec<_>, Vec<_>) =
@@ -105,6 +115,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
+
     text += &list_damaged_entries(&wal.damaged_entries);
     for path in &wal.damaged_segments {
         writeln!(text, "{}: one of two copies of a WAL record is damaged", path.display())?;
@@ -154,6 +165,7 @@ fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {
         writeln!(text, "offset {}: {}", problem.offset, problem.what)
             .expect("writing to a String cannot fail");
     }
+
     if report.is_clean() {
         text.push_str("no damage found\n");
         return Exit::print(text);

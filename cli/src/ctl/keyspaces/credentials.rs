@@ -67,19 +67,18 @@ pub(super) async fn print(ctl: &Ctl, name: &str, password: &str) -> CommandResul
 
     crate::output_file::make_output_private();
     say!("QUORATE_KEYSPACE={name}");
-    match endpoints.is_empty() {
+    if endpoints.is_empty() {
         // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. Printing the
         // cluster's usual endpoints would mislead: through them, an etcd client would reach the
         // default keyspace instead of this one.
-        true => say!(
+        say!(
             "# This keyspace has no client URLs of its own (see the server flag \
              --keyspace-domain). To connect, set the environment variables printed here, and run \
              quorate ctl with the cluster's usual --endpoints"
-        ),
-        false => {
-            let words: Vec<String> = endpoints.iter().map(quorate::shell::word).collect();
-            say!("ETCDCTL_ENDPOINTS={}", words.join(","));
-        }
+        );
+    } else {
+        let words: Vec<String> = endpoints.iter().map(quorate::shell::word).collect();
+        say!("ETCDCTL_ENDPOINTS={}", words.join(","));
     }
     say!("ETCDCTL_USER={ROOT}");
     say!("ETCDCTL_PASSWORD={password}");

@@ -35,16 +35,16 @@ pub enum Keyspace {
         quota: u64,
         /// Replica count: how many members store the keyspace; 0 means every member. If you create
         /// the keyspace with 0, you cannot change its replica count later
-        #[arg(long = "replicas", value_name = "N", default_value_t = 0)]
-        copies: u64,
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        replicas: u64,
         /// Enable authentication in the new keyspace. Creates a root user with a generated
         /// password, and prints the credentials as environment variables. This is the default if
         /// the default keyspace has authentication
-        #[arg(long = "enable-auth")]
-        owner: bool,
+        #[arg(long)]
+        enable_auth: bool,
         /// Leave authentication disabled in the new keyspace, although the default keyspace has it. Any
         /// client can then use the keyspace
-        #[arg(long, conflicts_with = "owner")]
+        #[arg(long, conflicts_with = "enable_auth")]
         open: bool,
     },
     /// List the named keyspaces and their health; works without a quorum
@@ -144,6 +144,7 @@ fn bytes(text: &str) -> Result<u64, String> {
     let (number, unit) = text.split_at(digits);
     let unit = unit.trim().to_ascii_lowercase();
     let unit = unit.strip_suffix('b').unwrap_or(&unit);
+
     let scale = match unit {
         "" => Some(1),
         "k" => Some(1000),
@@ -154,6 +155,7 @@ fn bytes(text: &str) -> Result<u64, String> {
         "gi" => Some(1 << 30),
         _ => None,
     };
+
     let size = scale.and_then(|scale: u64| number.parse::<u64>().ok()?.checked_mul(scale));
     size.ok_or_else(|| "expected a size such as 500MB or 2GiB, or a number of bytes".to_string())
 }
@@ -184,6 +186,7 @@ fn history(text: &str) -> Result<History, String> {
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::common::go_duration::nanos(text).map(by_time),
     };
+
     // Reject `0s` and `0revisions`. They look like "keep no history", but a retention of 0 means
     // "use the server's `--auto-compaction-retention`", which may keep all history.
     let parsed = parsed.filter(|history| text == "0" || history.ms > 0 || history.revisions > 0);
@@ -203,32 +206,20 @@ impl Keyspace {
             }
             (member, _) => KeyspacesClient::new(member?),
         };
+
         match self {
             Keyspace::Places(places) => places.run(ctl, client).await,
-            Keyspace::Create { name, quota, copies, owner, open } => {
+            Keyspace::Create { name, quota, replicas, enable_auth, open } => {
                 let request = pb::KeyspaceCreateRequest {
                     name: name.clone(),
                     quota_bytes: *quota,
-                    copies: *copies,
+                    copies: *replicas,
                     open: *open,
                     ..Default::default()
                 };
-                create(ctl, client, request, *owner).await
+                create(ctl, client, request, *enable_auth).await
             }
-            Keyspace::List { name } => {
-                match health::status(&mut client, name.as_deref().unwrap_or_default()).await {
-                    Ok(status) => {
-                        health::warn(&status);
-                        health::warn_of_alarms(ctl, &status.keyspaces).await;
-                        let reply = pb::KeyspaceListResponse { keyspaces: status.keyspaces };
-                        tables::keyspaces(ctl, &reply, &reply.keyspaces)
-                    }
-                    Err(error) if matches!(error.code(), Code::Unavailable | Code::Cancelled) => {
-                        list_from_metrics(ctl, name.as_deref(), error.into()).await
-                    }
-                    Err(error) => Err(error.into()),
-                }
-            }
+            Keyspace::List { name } => list(ctl, client, name.as_deref()).await,
             Keyspace::Quota { name, .. } | Keyspace::Limit { name, .. }
                 if name.as_str() == DEFAULT_KEYSPACE =>
             {
@@ -271,30 +262,56 @@ impl Keyspace {
             Keyspace::Resume { name } => {
                 change(ctl, client, name, None, Some(Phase::Serving)).await
             }
-            Keyspace::Delete { name, now } => {
-                let request = pb::KeyspaceDeleteRequest {
-                    name: name.clone(),
-                    now: *now,
-                    ..Default::default()
-                };
-                let reply = client.delete(request).await?.into_inner();
-                if !reply.was_there {
-                    // Deleting a missing keyspace is an error, because a misspelled name is more
-                    // likely than a repeated delete.
-                    return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
-                }
-                let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
-                let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
-                let how = if is_gone {
-                    "deleted permanently"
-                } else {
-                    "deleted; to undo this, run `keyspace resume` within 24 hours"
-                };
-                let line = |out: &mut Printer| out.line(format_args!("Keyspace {name} {how}"));
-                ctl.print(&Renderings::of(&reply, &line))
-            }
+            Keyspace::Delete { name, now } => delete(ctl, client, name, *now).await,
         }
     }
+}
+
+async fn list(
+    ctl: &Ctl,
+    mut client: KeyspacesClient<ClientChannel>,
+    name: Option<&str>,
+) -> CommandResult {
+    let status = match health::status(&mut client, name.unwrap_or_default()).await {
+        Ok(status) => status,
+        Err(error) if matches!(error.code(), Code::Unavailable | Code::Cancelled) => {
+            return list_from_metrics(ctl, name, error.into()).await;
+        }
+        Err(error) => return Err(error.into()),
+    };
+
+    health::warn(&status);
+    health::warn_of_alarms(ctl, &status.keyspaces).await;
+
+    let reply = pb::KeyspaceListResponse { keyspaces: status.keyspaces };
+    tables::keyspaces(ctl, &reply, &reply.keyspaces)
+}
+
+async fn delete(
+    ctl: &Ctl,
+    mut client: KeyspacesClient<ClientChannel>,
+    name: &str,
+    now: bool,
+) -> CommandResult {
+    let request = pb::KeyspaceDeleteRequest { name: name.to_string(), now, ..Default::default() };
+    let reply = client.delete(request).await?.into_inner();
+
+    // Deleting a missing keyspace is an error, because a misspelled name is more likely than a
+    // repeated delete.
+    if !reply.was_there {
+        return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
+    }
+
+    let left = client.list(pb::KeyspaceListRequest { name: name.to_string() }).await;
+    let is_gone = now || left.is_err_and(|status| status.code() == Code::NotFound);
+    let how = if is_gone {
+        "deleted permanently"
+    } else {
+        "deleted; to undo this, run `keyspace resume` within 24 hours"
+    };
+
+    let line = |out: &mut Printer| out.line(format_args!("Keyspace {name} {how}"));
+    ctl.print(&Renderings::of(&reply, &line))
 }
 
 /// Returns the phase of a keyspace, or `None` if it does not exist or cannot be looked up.
@@ -324,11 +341,12 @@ fn awaits_deletion(name: &str) -> Failure {
 /// actual cause.
 async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Failure {
     let is = |error: ApiError| failure.text.contains(tonic::Status::from(error).message());
-    let (is_taken, is_bad_count) = (is(ApiError::KeyspaceExists), is(ApiError::BadCopies));
-    if is_taken && phase_of(ctl, name).await == Some(Phase::Deleted) {
+
+    if is(ApiError::KeyspaceExists) && phase_of(ctl, name).await == Some(Phase::Deleted) {
         return awaits_deletion(name);
     }
-    if is_bad_count
+
+    if is(ApiError::BadCopies)
         && let Ok(voters) = voting_members(ctl).await
         && replicas > voters
     {
@@ -337,6 +355,7 @@ async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Fail
              cluster has only {voters}. Lower --replicas, or add members first"
         ));
     }
+
     failure
 }
 
@@ -356,6 +375,7 @@ fn is_outage(failure: &Failure) -> bool {
 async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> CommandResult {
     let mut keyspaces = health::from_any_metrics(ctl).await?;
     keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));
+
     if !keyspaces.is_empty() {
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
@@ -374,7 +394,7 @@ async fn create(
     enables_auth: bool,
 ) -> CommandResult {
     let name = &request.name.clone();
-    let is_closed = enables_auth || !request.open && credentials::cluster_has_auth(ctl).await?;
+    let is_closed = enables_auth || (!request.open && credentials::cluster_has_auth(ctl).await?);
     if is_closed {
         match phase_of(ctl, name).await {
             None => request.root_password = password::generate()?,
@@ -418,7 +438,7 @@ async fn change(
         phase,
         ..Default::default()
     };
-    print_keyspace(ctl, &client.change(request).await.map_err(Failure::from)?.into_inner())
+    print_keyspace(ctl, &client.change(request).await?.into_inner())
 }
 
 fn print_keyspace(ctl: &Ctl, keyspace: &pb::Keyspace) -> CommandResult {

@@ -31,13 +31,13 @@ pub enum PlacementCommand {
         /// Name of a keyspace that was created with --replicas
         name: String,
         /// New replica count; the cluster chooses which members store the replicas
-        #[arg(long = "replicas", value_name = "N")]
-        #[arg(required_unless_present = "on", conflicts_with = "on")]
-        copies: Option<u64>,
+        #[arg(long, value_name = "N")]
+        #[arg(required_unless_present = "members", conflicts_with = "members")]
+        replicas: Option<u64>,
         /// Keep the keyspace's replicas on exactly these members, one replica on each. Give member
         /// names or IDs, comma-separated
-        #[arg(long = "members", value_delimiter = ',', value_name = "MEMBER,...")]
-        on: Vec<String>,
+        #[arg(long, value_delimiter = ',', value_name = "MEMBER,...")]
+        members: Vec<String>,
     },
     /// List the members with their zone, their state and how many replicas each one hosts
     Members,
@@ -76,17 +76,19 @@ impl PlacementCommand {
             client,
             member_list: pb::SitesResponse::default(),
         };
+
         // Fetch the member list, except for `keyspace placement`, which must work without a quorum.
         if !matches!(self, PlacementCommand::Placement { .. }) {
             cluster.update_members(0, None, None).await?;
         }
+
         match self {
             PlacementCommand::Placement { name } => {
                 return cluster.print_placement(ctl, name.as_deref().unwrap_or("")).await;
             }
-            PlacementCommand::Place { name, copies, on } => {
-                if let Err(failure) = cluster.place(name, *copies, on).await {
-                    return Err(explain(ctl, name, copies.unwrap_or(0), failure).await);
+            PlacementCommand::Place { name, replicas, members } => {
+                if let Err(failure) = cluster.place(name, *replicas, members).await {
+                    return Err(explain(ctl, name, replicas.unwrap_or(0), failure).await);
                 }
                 return cluster.print_placement(ctl, name).await;
             }
@@ -101,6 +103,7 @@ impl PlacementCommand {
                 }
             }
         }
+
         tables::members(ctl, &cluster.member_list)
     }
 }
@@ -138,39 +141,46 @@ impl Cluster<'_> {
         Ok(self.client.list(pb::KeyspaceListRequest { name: name.to_string() }).await?.into_inner())
     }
 
-    async fn place(&mut self, name: &str, copies: Option<u64>, on: &[String]) -> CommandResult {
-        let pins =
-            on.iter().map(|member| Ok(self.site(member)?.id)).collect::<Result<_, String>>()?;
-        let copies = copies.or(Some(on.len() as u64));
+    async fn place(
+        &mut self,
+        name: &str,
+        replicas: Option<u64>,
+        members: &[String],
+    ) -> CommandResult {
+        let mut pins = Vec::new();
+        for member in members {
+            pins.push(self.site(member)?.id);
+        }
+
         let change = pb::KeyspaceChangeRequest {
             name: name.to_string(),
-            copies,
+            copies: Some(replicas.unwrap_or(members.len() as u64)),
             pins,
             ..Default::default()
         };
         self.client.change(change).await?;
+
         let mut moved = Instant::now();
         loop {
-            let it = self
-                .list(name)
-                .await?
-                .keyspaces
-                .pop()
-                .and_then(|keyspace| keyspace.placement)
-                .unwrap_or_default();
-            let is_placed =
-                it.homes.len() as u64 == it.copies && (it.pins.is_empty() || it.pins == it.homes);
-            if is_placed && it.moving_to.is_empty() {
+            let keyspace = self.list(name).await?.keyspaces.pop();
+            let placement = keyspace.and_then(|keyspace| keyspace.placement).unwrap_or_default();
+
+            let has_count = placement.homes.len() as u64 == placement.copies;
+            let has_members = placement.pins.is_empty() || placement.pins == placement.homes;
+            if has_count && has_members && placement.moving_to.is_empty() {
                 return Ok(());
             }
+
             self.poll_moves(&mut moved, |keyspace| keyspace.name == name).await?;
         }
     }
 
     async fn wait_until_empty(&mut self, member: &str) -> CommandResult {
-        let (mut left, mut moved) = (self.site(member)?.copies, Instant::now());
-        let mut progress = Progress::of_steps("drain", left);
         let id = self.site(member)?.id;
+        let mut left = self.site(member)?.copies;
+        let mut moved = Instant::now();
+        let mut progress = Progress::of_steps("drain", left);
+
         while left > 0 {
             self.poll_moves(&mut moved, |keyspace| is_placed_on(keyspace, id)).await?;
             let before = std::mem::replace(&mut left, self.site(member)?.copies);
@@ -209,6 +219,7 @@ impl Cluster<'_> {
     async fn print_placement(&mut self, ctl: &Ctl, name: &str) -> CommandResult {
         let status = health::status(&mut self.client, name).await?;
         health::warn(&status);
+
         let pb::KeyspaceStatusResponse { keyspaces, mut members, .. } = status;
         members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         tables::placement(ctl, &pb::KeyspaceListResponse { keyspaces }, &members)

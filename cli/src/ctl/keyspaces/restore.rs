@@ -56,8 +56,8 @@ pub struct NewKeyspace {
     quota: Option<u64>,
     /// Number of members that store the keyspace; 0 means every member. The default is the replica
     /// count of the source keyspace
-    #[arg(long = "replicas", value_name = "N")]
-    copies: Option<u64>,
+    #[arg(long, value_name = "N")]
+    replicas: Option<u64>,
     /// If the source has authentication disabled, leave it so. Otherwise the new keyspace gets
     /// authentication if the default keyspace has it, and root's credentials are printed
     #[arg(long)]
@@ -112,6 +112,7 @@ impl NewKeyspace {
             let settings = Settings::from(&export.keyspaces()?[0]);
             self.create_from(ctl, &export, GroupId::ROOT, settings).await
         };
+
         let done = done.await;
         let _ = OsDisk.unlink(&file);
         done
@@ -135,22 +136,24 @@ impl NewKeyspace {
                 return Err(Failure::usage("give only one of --rev, --to-revision and --to-time"));
             }
         }
+
         let name = origin.file.to_string_lossy();
         let place = origin.state.place.open(&name, Purpose::Read(None))?;
         let prepared = continuous::prepare(&place.location, &selection).await.map_err(|error| {
             let is_unknown = origin.from.is_none() && error.to_string().contains("has no keyspace");
-            format!(
-                "{name}: {error}{}",
-                if is_unknown { "; select the source keyspace with --from" } else { "" }
-            )
+            let hint = if is_unknown { "; select the source keyspace with --from" } else { "" };
+            format!("{name}: {error}{hint}")
         })?;
-        let (report, (info, replicas)) = (&prepared.report, prepared.settings());
+
+        let report = &prepared.report;
+        let (info, replicas) = prepared.settings();
         let settings = Settings::of(info, replicas);
         let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
         let open_chunks = || -> Result<ChunkSource<'_>, Failure> {
             let mut replay = prepared.replay()?;
             Ok(Box::new(move || replay.next_chunk(self.bump_revision.unwrap_or(0))))
         };
+
         self.create(ctl, &load_inputs, open_chunks, settings).await?;
         eprint!("{}", describe(report));
         Ok(())
@@ -159,13 +162,14 @@ impl NewKeyspace {
     /// Restores one keyspace from a snapshot or store file: the keyspace named `from`, or the
     /// file's default keyspace if `from` is `None`.
     async fn restore_file(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
-        let (file, from) = (&origin.file, origin.from.as_deref());
+        let file = &origin.file;
         let source = origin.wal.open(file)?;
         source.verify_checksum()?;
+
         let name = &self.name;
         let has_namesake = source.missing()?.iter().any(|keyspace| keyspace.name == *name)
             || source.keyspaces()?.iter().skip(1).any(|summary| summary.info.name == *name);
-        if from.is_none() && has_namesake {
+        if origin.from.is_none() && has_namesake {
             return Err(format!(
                 "{} contains both the default keyspace and a keyspace named {name}. Choose which \
                  one to restore: pass --from={name} or --from=default",
@@ -173,7 +177,8 @@ impl NewKeyspace {
             )
             .into());
         }
-        let from = from.unwrap_or(DEFAULT_KEYSPACE);
+
+        let from = origin.from.as_deref().unwrap_or(DEFAULT_KEYSPACE);
         let is_wanted = |group, name: &str| {
             name == from || (group == GroupId::ROOT && from == DEFAULT_KEYSPACE)
         };
@@ -189,6 +194,7 @@ impl NewKeyspace {
             );
             return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
         };
+
         if keyspace.info.phase == Phase::Loading {
             return Err(format!(
                 "keyspace {from} is incomplete: it was being restored when the snapshot was taken. \
@@ -214,6 +220,7 @@ impl NewKeyspace {
                     .write_file(&OsDisk, &export)
                     .map_err(|error| error.to_string().into());
                 let snapshot = written.and_then(|_| open_own(&export));
+
                 // The open file stays readable after it is unlinked.
                 let _ = OsDisk.unlink(&export);
                 self.create_from(ctl, &snapshot?, GroupId::ROOT, settings).await
@@ -235,6 +242,7 @@ impl NewKeyspace {
             let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision.unwrap_or(0))?;
             Ok(Box::new(move || chunks.next_chunk()))
         };
+
         // These inputs determine the data to load, so they identify this restore. If the command is
         // killed and rerun with the same inputs, the server resumes the interrupted restore.
         let load_inputs =
@@ -272,10 +280,14 @@ impl NewKeyspace {
         mut settings: Settings,
     ) -> CommandResult {
         let interrupted = interrupted()?;
+
+        // If the keyspace exists already, another command may be loading it, so a failure of this
+        // one must not remove it.
         let is_shared = phase_of(ctl, &self.name).await.is_some();
+
         let load_inputs = digest(&SHA256, load_inputs.as_bytes());
-        let copies = match self.copies {
-            Some(copies) => copies,
+        let replicas = match self.replicas {
+            Some(replicas) => replicas,
             None => settings.possible_replicas(ctl, &self.name).await?,
         };
         settings.quota_bytes = self.quota.unwrap_or(settings.quota_bytes);
@@ -284,7 +296,7 @@ impl NewKeyspace {
             quota_bytes: self.quota.unwrap_or(0),
             to_load: true,
             load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
-            copies,
+            copies: replicas,
             ..Default::default()
         };
         let skipper = ChunkSkipper::new(cluster_version(ctl).await?, self.bump_revision.is_none());
@@ -293,6 +305,9 @@ impl NewKeyspace {
         if !self.open && credentials::cluster_has_auth(ctl).await? {
             settings.root_password = password::generate()?;
         }
+
+        // The source's users arrive with the last chunk. If they have authentication enabled, the
+        // generated password is not used, and so is not printed.
         let mut source_has_auth = false;
         let chunks: ChunkSource<'_> = Box::new(|| {
             let chunk = chunks()?;
@@ -306,7 +321,7 @@ impl NewKeyspace {
         let mut client = KeyspacesClient::new(ctl.member().await?);
         let created = match client.create(create).await {
             Ok(reply) => reply.into_inner(),
-            Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
+            Err(status) => return Err(explain(ctl, &self.name, replicas, status.into()).await),
         };
         if created.phase() != pb::KeyspacePhase::Loading {
             // An earlier run of this command has already completed the restore. Report an error
@@ -318,10 +333,12 @@ impl NewKeyspace {
             )
             .into());
         }
+
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
             loaded = load(ctl, created.clone(), chunks, skipper, &settings) => loaded,
         };
+
         match loaded {
             Ok(keyspace) if source_has_auth || settings.root_password.is_empty() => {
                 print_keyspace(ctl, &keyspace)
@@ -333,6 +350,7 @@ impl NewKeyspace {
                         keyspace's quota (--quota), the server's --quota-backend-bytes, or the \
                         free disk space of a member";
                 }
+
                 if is_shared || delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
                         "; a partly restored keyspace may remain: run `keyspace list {}` to see \
@@ -363,6 +381,7 @@ async fn load(
     let mut progress = Progress::of_bytes("restore", 0);
     let io = tokio_backend::io(tokio::runtime::Handle::current());
     let mut pass = |chunk| skipper.pass(chunk, io.clock.wall_ms(), io.entropy.u64());
+
     let mut unsent = VecDeque::new();
     loop {
         if unsent.is_empty() {
@@ -380,6 +399,7 @@ async fn load(
             open: settings.open,
             root_password: settings.root_password.clone(),
         };
+
         let until = Instant::now() + ctl.connection.scaled(CHUNK_RETRY_TIMEOUT);
         keyspace = loop {
             let attempt = async {
@@ -401,6 +421,7 @@ async fn load(
             }
             client = ctl.member().await.map_or(client, KeyspacesClient::new);
         };
+
         progress.add(request.piece.len() as u64);
     }
     Ok(keyspace)

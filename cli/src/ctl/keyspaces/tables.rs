@@ -80,6 +80,7 @@ fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
         (_, Some(ALL_REVISIONS..)) => Some("all".to_string()),
         (_, count) => count.map(|count| format!("{count}revisions")),
     };
+
     let all = [
         ("keys", count(of.keys)),
         ("leases", count(of.leases)),
@@ -98,12 +99,14 @@ pub fn placement(
     reply: &pb::KeyspaceListResponse,
     members: &[pb::Site],
 ) -> CommandResult {
-    let (columns, [no_hosts, no_leader, no_move]) = match is_human_readable(ctl) {
-        true => {
-            (["NAME", "REPLICAS", "MEMBERS", "LEADER", "MOVING TO", "REASON"], ["all", UNKNOWN, ""])
-        }
-        false => (["NAME", "COPIES", "ON", "LEADER", "MOVING TO", "WHY"], ["-"; 3]),
+    let is_readable = is_human_readable(ctl);
+    let columns = if is_readable {
+        ["NAME", "REPLICAS", "MEMBERS", "LEADER", "MOVING TO", "REASON"]
+    } else {
+        ["NAME", "COPIES", "ON", "LEADER", "MOVING TO", "WHY"]
     };
+    let [no_hosts, no_leader, no_move] = if is_readable { ["all", UNKNOWN, ""] } else { ["-"; 3] };
+
     let names = |ids: &[u64]| {
         let named = members.iter().filter(|member| ids.contains(&member.id));
         named.map(|member| member.name.as_str()).collect::<Vec<_>>().join(" ")
@@ -119,15 +122,18 @@ pub fn placement(
             or(placement.reason, no_move),
         ]
     };
+
     print(ctl, reply, &(&columns, reply.keyspaces.iter().map(row).collect()))
 }
 
 /// Prints the output of `keyspace members`, `zone` and `drain`.
 pub fn members(ctl: &Ctl, reply: &pb::SitesResponse) -> CommandResult {
-    let [replicas, unreachable, no_zone, available] = match is_human_readable(ctl) {
-        true => ["REPLICAS", "unreachable", "none", "available"],
-        false => ["COPIES", "away", "-", "-"],
+    let [replicas, unreachable, no_zone, available] = if is_human_readable(ctl) {
+        ["REPLICAS", "unreachable", "none", "available"]
+    } else {
+        ["COPIES", "away", "-", "-"]
     };
+
     let row = |member: &pb::Site| {
         let states =
             [(member.away, unreachable), (member.drained, "drained"), (member.full, "full")];
@@ -141,6 +147,7 @@ pub fn members(ctl: &Ctl, reply: &pb::SitesResponse) -> CommandResult {
             or(states.join(" "), available),
         ]
     };
+
     let columns = ["ID", "NAME", "ZONE", replicas, "STATE"];
     print(ctl, reply, &(&columns, reply.sites.iter().map(row).collect()))
 }

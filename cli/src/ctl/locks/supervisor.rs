@@ -42,6 +42,7 @@ pub async fn run(
 ) -> CommandResult {
     let (mut link, theirs) = UnixStream::pair()?;
     fcntl_setfd(&theirs, FdFlags::empty()).map_err(io::Error::from)?;
+
     let mut renewals = session.trusted_until.subscribe();
     let trusted_until = *renewals.borrow();
     link.write_u64(encode_time(trusted_until)).await?;

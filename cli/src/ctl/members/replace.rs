@@ -54,11 +54,14 @@ pub struct Replace {
 
 impl Replace {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        let (name, peer_urls) = (&self.name, urls(&self.peer_urls)?);
+        let name = &self.name;
+        let peer_urls = urls(&self.peer_urls)?;
         let wanted = normalized(&peer_urls).map_err(Failure::usage)?;
+
         let mut cluster = ctl.cluster().await?;
         let mut deadline = Instant::now() + ctl.connection.scaled(TIMEOUT);
         let mut may_add = self.resume;
+
         loop {
             let request = pb::MemberListRequest { linearizable: true };
             let list = match cluster.member_list(request).await {
@@ -66,12 +69,14 @@ impl Replace {
                 list => list?.into_inner(),
             };
             let (lost, added) = self.find(&list.members, &wanted)?;
+
             let step = match (lost, added) {
                 (Some(lost), _) => {
                     check_disconnected(ctl, lost).await?;
                     let removed =
                         cluster.member_remove(pb::MemberRemoveRequest { id: lost.id }).await;
                     may_add = true;
+
                     let removed = match removed {
                         // The leader refuses the request if an earlier run's removal is pending.
                         Err(status)
@@ -87,6 +92,7 @@ impl Replace {
                         }
                         removed => removed.map(drop),
                     };
+
                     removed.inspect(|()| {
                         deadline = Instant::now() + ctl.connection.scaled(TIMEOUT);
                         eprintln!("Removed member {:x} ({name})", lost.id);
@@ -100,6 +106,7 @@ impl Replace {
                         members: list.members,
                     };
                     print_added(ctl, name, &self.peer_urls, &reply)?;
+
                     eprintln!("Start {name} with these settings and an empty data directory.");
                     eprintln!(
                         "If it has served clients by itself, keep a copy of its old directory."
@@ -126,6 +133,7 @@ impl Replace {
                     cluster.member_add(request).await.map(|_| ())
                 }
             };
+
             match step {
                 Ok(()) => {}
                 Err(status)
@@ -147,10 +155,13 @@ impl Replace {
         members: &'a [pb::Member],
         wanted: &BTreeSet<String>,
     ) -> Result<(Option<&'a pb::Member>, Option<&'a pb::Member>), Failure> {
-        let (name, mut lost, mut added) = (&self.name, None, None);
+        let name = &self.name;
         if name.is_empty() {
             return Err(Failure::usage("member name not provided"));
         }
+
+        let mut lost = None;
+        let mut added = None;
         for member in members {
             let urls = normalized(&member.peer_ur_ls).unwrap_or_default();
             if member.name == *name {
@@ -172,6 +183,7 @@ impl Replace {
                     )));
                 }
             } else if member.name.is_empty() && urls == *wanted {
+                // A member has no name until it has started.
                 added = Some(member);
             } else if let Some(url) = urls.intersection(wanted).next() {
                 let other = format!("{:x} ({})", member.id, member.name.escape_debug());
@@ -182,6 +194,7 @@ impl Replace {
                 .into());
             }
         }
+
         Ok((lost, added))
     }
 }

@@ -47,9 +47,13 @@ pub struct Source {
 
 fn read(path: &Option<PathBuf>) -> Result<Bytes, Failure> {
     let Some(path) = path else { return Ok(Bytes::new()) };
-    let (mut pem, name) = (Vec::new(), path.display());
-    match std::fs::File::open(path).and_then(|file| file.take(PEM_BYTES_MAX).read_to_end(&mut pem))
-    {
+
+    let mut pem = Vec::new();
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(PEM_BYTES_MAX).read_to_end(&mut pem));
+
+    let name = path.display();
+    match read {
         Ok(0) => Err(Failure::new(IO, format!("{name} is empty"))),
         Ok(_) => Ok(pem.into()),
         Err(error) => Err(Failure::new(IO, format!("open {name}: {error}"))),
@@ -65,6 +69,7 @@ impl Source {
                 None => (user.to_string(), password::ask("Password in the source: ", Input::Free)?),
             },
         };
+
         Ok(MigrationStartRequest {
             keyspace,
             endpoints: self

@@ -36,18 +36,15 @@ pub fn has_caught_up(status: &MigrationStatus) -> bool {
 }
 
 pub fn why_behind(status: &MigrationStatus) -> String {
-    let texts = [&status.progress, &status.problem];
-    texts.into_iter().find(|text| !text.is_empty()).cloned().unwrap_or_else(|| {
-        match is_following(status) {
-            true => format!(
-                "{}, at revision {} of {}",
-                phase(status),
-                status.revision,
-                status.source_revision
-            ),
-            false => format!("{}; {}", phase(status), status.next_step),
-        }
-    })
+    if !status.progress.is_empty() {
+        status.progress.clone()
+    } else if !status.problem.is_empty() {
+        status.problem.clone()
+    } else if is_following(status) {
+        format!("{}, at revision {} of {}", phase(status), status.revision, status.source_revision)
+    } else {
+        format!("{}; {}", phase(status), status.next_step)
+    }
 }
 
 fn phase(status: &MigrationStatus) -> String {
@@ -55,9 +52,10 @@ fn phase(status: &MigrationStatus) -> String {
 }
 
 fn lag(status: &MigrationStatus) -> String {
-    match is_following(status) {
-        true => format!("{:.3} s", status.lag_ms as f64 / 1000.0),
-        false => String::new(),
+    if is_following(status) {
+        format!("{:.3} s", status.lag_ms as f64 / 1000.0)
+    } else {
+        String::new()
     }
 }
 
@@ -72,8 +70,15 @@ fn row(status: &MigrationStatus) -> Vec<String> {
     let pause = pause(status);
     let notes = [&status.problem, &status.progress, &pause].into_iter().chain(&status.notes);
     let notes: Vec<_> = notes.filter(|note| !note.is_empty()).map(|note| note.as_str()).collect();
-    let (revision, theirs) = (status.revision.to_string(), status.source_revision.to_string());
-    vec![status.keyspace.clone(), phase(status), revision, theirs, lag(status), notes.join("; ")]
+
+    vec![
+        status.keyspace.clone(),
+        phase(status),
+        status.revision.to_string(),
+        status.source_revision.to_string(),
+        lag(status),
+        notes.join("; "),
+    ]
 }
 
 fn describe(out: &mut Printer, status: &MigrationStatus) {
@@ -82,20 +87,24 @@ fn describe(out: &mut Printer, status: &MigrationStatus) {
             out.line(format_args!("{:<17}{value}", format!("{name}:")));
         }
     };
+
     line("Keyspace", &status.keyspace);
     line("Phase", &phase(status));
     line("Revision", &status.revision.to_string());
+
     if status.phase() != MigrationPhase::NoSource {
         let which = match status.source_keyspace.as_str() {
             "" if status.all_keyspaces => ", all keyspaces".to_string(),
             "" => String::new(),
             name => format!(", keyspace {name}"),
         };
-        let (endpoints, id) = (status.endpoints.join(","), status.source_cluster_id);
+        let endpoints = status.endpoints.join(",");
+        let id = status.source_cluster_id;
         line("Source", &format!("{endpoints} (cluster {id:x}{which})"));
         line("Source revision", &status.source_revision.to_string());
         line("Lag", &lag(status));
     }
+
     if status.verified_revision > 0 {
         line("Data", &format!("equal at revision {}", status.verified_revision));
     }
@@ -108,6 +117,7 @@ fn describe(out: &mut Printer, status: &MigrationStatus) {
             (false, _) => "",
         },
     );
+
     line("Progress", &status.progress);
     line("Problem", &status.problem);
     status.notes.iter().for_each(|note| line("Note", note));
@@ -120,21 +130,25 @@ pub fn print(ctl: &Ctl, all: &[MigrationStatus], is_list: bool) -> CommandResult
     if ctl.format == Format::Json {
         return all.iter().try_for_each(|status| ctl.print(&Renderings::of(status, &|_| {})));
     }
+
     let rows: Vec<_> = all.iter().map(row).collect();
-    let simple = |out: &mut Printer| match is_list {
-        true => {
-            out.table(&COLUMNS, &rows);
-            let is_primary = |status: &&MigrationStatus| status.phase() == MigrationPhase::Primary;
-            let first = all.iter().find(|status| !has_caught_up(status));
-            let first = first.or(all.iter().rfind(|status| !is_primary(status))).unwrap_or(last);
-            if !first.next_step.is_empty() {
-                let (name, next) = (&first.keyspace, &first.next_step);
-                out.line(format_args!("Next for keyspace {name}: {next}"));
-                out.line(format_args!("With --all-keyspaces, a command acts on all of them."));
-            }
+    let simple = |out: &mut Printer| {
+        if !is_list {
+            return describe(out, last);
         }
-        false => describe(out, last),
+        out.table(&COLUMNS, &rows);
+
+        // Show only one next step: that of a keyspace that is behind, or else of one that has not
+        // taken over.
+        let behind = all.iter().find(|status| !has_caught_up(status));
+        let not_primary = all.iter().rfind(|status| status.phase() != MigrationPhase::Primary);
+        let MigrationStatus { keyspace, next_step, .. } = behind.or(not_primary).unwrap_or(last);
+        if !next_step.is_empty() {
+            out.line(format_args!("Next for keyspace {keyspace}: {next_step}"));
+            out.line(format_args!("With --all-keyspaces, a command acts on all of them."));
+        }
     };
+
     let table = (&COLUMNS[..], rows.clone());
     ctl.print(&Renderings { table: Some(&table), ..Renderings::of(last, &simple) })
 }
@@ -142,9 +156,15 @@ pub fn print(ctl: &Ctl, all: &[MigrationStatus], is_list: bool) -> CommandResult
 pub fn print_check(ctl: &Ctl, found: &MigrationCheckResponse) -> CommandResult {
     let MigrationCheckResponse { source_cluster_id: id, version, revision, .. } = found;
     let size = human_size(found.bytes, 0);
+
     ctl.print(&Renderings::of(found, &|out| {
-        out.line(format_args!("The source is cluster {id:x} (etcd API {version}), at revision {revision}, with {size} of data."));
+        out.line(format_args!(
+            "The source is cluster {id:x} (etcd API {version}), at revision {revision}, with \
+             {size} of data."
+        ));
         found.notes.iter().for_each(|note| out.line(format_args!("Note: {note}")));
-        out.line(format_args!("The keyspace can follow it. Next: run `migrate start` with the same flags."));
+        out.line(format_args!(
+            "The keyspace can follow it. Next: run `migrate start` with the same flags."
+        ));
     }))
 }

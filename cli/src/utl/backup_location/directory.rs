@@ -39,11 +39,12 @@ impl Walk {
         let failed = |error: io::Error| {
             let is_pruned = error.kind() == ErrorKind::NotFound && !name.is_empty();
             let is_foreign = error.kind() == ErrorKind::PermissionDenied || path.is_symlink();
-            if is_pruned || is_foreign && !is_needed {
+            if is_pruned || (is_foreign && !is_needed) {
                 return Ok(());
             }
             Err(format!("{}: {error}", path.display()))
         };
+
         let metadata = match path.metadata() {
             Ok(metadata) => metadata,
             Err(error) => return failed(error),
@@ -52,6 +53,7 @@ impl Walk {
             let object = Object { name: name.to_string(), bytes: metadata.len() };
             return self.found.blocking_send(Ok(object)).map_err(|error| error.to_string());
         }
+
         let identity = (metadata.dev(), metadata.ino());
         if !metadata.is_dir() || self.ancestors.contains(&identity) {
             return Ok(());
@@ -60,6 +62,7 @@ impl Walk {
             Ok(entries) => entries,
             Err(error) => return failed(error),
         };
+
         self.ancestors.push(identity);
         for entry in entries {
             let file = match entry {
@@ -69,6 +72,7 @@ impl Walk {
                     break;
                 }
             };
+
             let is_listed = |file: &&str| !SYSTEM_DIRECTORIES.contains(file) && !is_partial(file);
             let Some(file) = file.to_str().filter(is_listed) else { continue };
             let child = if name.is_empty() { file.to_string() } else { format!("{name}/{file}") };
