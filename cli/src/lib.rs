@@ -125,7 +125,6 @@ pub fn server_config(
 }
 
 /// Like `server_config`, and also returns the settings that `Config` lacks.
-#[doc(hidden)]
 pub fn server_settings(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
