@@ -33,16 +33,23 @@ struct Pass {
 
 impl Scrub {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        if ctl.format != Format::Json {
-            ctl.format.check_text()?;
-        }
+        ctl.format.check_text_or_json()?;
+
+        // Start all scrubs before waiting for any, so that the members work at the same time.
         let mut passes = Vec::new();
         for endpoint in ctl.endpoints(self.cluster).await? {
             passes.push((Pass::start(ctl, &endpoint).await, endpoint));
         }
-        let (mut is_sound, mut objects) = (true, Vec::new());
+
+        let timeout = ctl.connection.scaled(TIMEOUT);
+        let mut is_sound = true;
+        let mut objects = Vec::new();
         for (pass, endpoint) in passes {
-            let status = match async { pass?.finish(ctl.connection.scaled(TIMEOUT)).await }.await {
+            let finished = match pass {
+                Ok(pass) => pass.finish(timeout).await,
+                Err(failure) => Err(failure),
+            };
+            let status = match finished {
                 Ok(status) => status,
                 Err(Failure { text, .. }) => {
                     eprintln!("Error: cannot scrub {endpoint}: {text}");
@@ -50,6 +57,7 @@ impl Scrub {
                     continue;
                 }
             };
+
             is_sound &= status.damaged_keyspaces.is_empty();
             if ctl.format != Format::Json {
                 say!("{endpoint}: {}", summary(&status));
@@ -63,6 +71,7 @@ impl Scrub {
                 "damaged_keyspaces": status.damaged_keyspaces,
             }));
         }
+
         if ctl.format == Format::Json {
             say!("{}", json!(objects));
         }
@@ -75,10 +84,11 @@ impl Pass {
         let mut member = StorageClient::new(ctl.connection.channel(endpoint).await?);
         let repairs_before = match member.status(StorageStatusRequest {}).await {
             Err(status) if status.code() == Code::Unimplemented => {
-                return Err("etcd and Quorate 0.1 do not support this command".to_string().into());
+                return Err(Failure::new(1, "etcd does not support this command"));
             }
             status => status?.into_inner().repairs,
         };
+
         let ticket = member.scrub(ScrubRequest {}).await?.into_inner().ticket;
         Ok(Pass { member, ticket, repairs_before })
     }
@@ -91,11 +101,13 @@ impl Pass {
         loop {
             let mut status = self.member.status(StorageStatusRequest {}).await?.into_inner();
             status.repairs = status.repairs.saturating_sub(self.repairs_before);
+
             let is_complete = status.completed_ticket >= self.ticket;
             if !is_complete && status.scrubbing {
                 deadline = Instant::now() + timeout;
             }
             let is_late = Instant::now() >= deadline;
+
             // Poll once more after the scrub has completed, because damage that it found at the
             // very end may appear only in the next status response.
             if was_complete && is_complete && (is_late || status.damaged_keyspaces.is_empty()) {
@@ -104,6 +116,7 @@ impl Pass {
             if is_late && !is_complete {
                 return Err("the member restarted or is stopping".to_string().into());
             }
+
             was_complete = is_complete;
             tokio::time::sleep(POLL_INTERVAL).await;
         }

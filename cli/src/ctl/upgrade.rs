@@ -1,13 +1,10 @@
 //! The `upgrade status` and `upgrade finalize` commands, which report the members' releases and
 //! raise the cluster version.
 
-use super::connection::ClientChannel;
 use super::output::{Format, Printer, Renderings};
 use super::{CommandResult, Ctl, Failure};
 use crate::client::is_timeout;
 use clap::Subcommand;
-use quorate::api::proto::etcdserverpb::MemberListRequest;
-use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
 use quorate::api::proto::quorate::{
     UpgradeFinalizeRequest, UpgradeMember, UpgradeStatusRequest, UpgradeStatusResponse,
@@ -32,12 +29,15 @@ impl Upgrade {
         if ctl.format == Format::Fields {
             ctl.format.check_text()?;
         }
-        let status = self.send_to_any(ctl).await?;
+
+        let status = self.send(ctl).await?;
+
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
         let simple = |out: &mut Printer| {
             out.line(format_args!("{}", summary(&status)));
             out.table(&COLUMNS, &rows);
         };
+
         // `-w table` prints no summary line, so add the cluster version to each row.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();
         let with_version = |row: &Vec<String>| [&row[..], &[cluster_version(&status)]].concat();
@@ -45,50 +45,28 @@ impl Upgrade {
         ctl.print(&Renderings { table: Some(&table), ..Renderings::of(&status, &simple) })
     }
 
-    /// Sends the status or finalize request to one member. If that member runs Quorate 0.1, which
-    /// lacks the Upgrade service, tries the other members.
-    async fn send_to_any(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
-        let channel = ctl.member().await?;
-        match self.send(channel.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented => {}
-            answer => return Ok(answer?),
-        }
-        let request = MemberListRequest { linearizable: false };
-        let members = ClusterClient::new(channel).member_list(request).await?.into_inner().members;
-        let mut endpoints = ctl.connection.resolve_endpoints().await?;
-        endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
-        for endpoint in endpoints {
-            let Ok(channel) = ctl.connection.channel_without_retry(&endpoint).await else {
-                continue;
-            };
-            match self.send(channel).await {
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => {
-                }
-                answer => return Ok(answer?),
-            }
-        }
-        Err(Failure::from(
-            "no reachable member supports this command: each one runs etcd or Quorate \
-             0.1. Upgrade at least one member first"
-                .to_string(),
-        ))
-    }
-
-    async fn send(&self, channel: ClientChannel) -> Result<UpgradeStatusResponse, Status> {
-        let mut client = UpgradeClient::new(channel);
+    async fn send(&self, ctl: &Ctl) -> Result<UpgradeStatusResponse, Failure> {
+        let mut client = UpgradeClient::new(ctl.member().await?);
         let response = match self {
             Upgrade::Status => client.status(UpgradeStatusRequest {}).await,
             Upgrade::Finalize => client.finalize(UpgradeFinalizeRequest {}).await,
         };
-        response.map(tonic::Response::into_inner).map_err(|status| match self {
-            Upgrade::Finalize if is_timeout(&status) => Status::aborted(
-                "finalizing the upgrade timed out, because a member does not respond or there \
-                     is no quorum. The upgrade may already be permanent on some members. To see \
-                     which members can still be rolled back, run \"quorate ctl upgrade status\". \
-                     When all members are healthy, run \"quorate ctl upgrade finalize\" again",
-            ),
-            _ => status,
-        })
+
+        match response {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) if status.code() == Code::Unimplemented => {
+                Err(Failure::new(1, "etcd does not support this command"))
+            }
+            Err(status) if matches!(self, Upgrade::Finalize) && is_timeout(&status) => {
+                let why = "finalizing the upgrade timed out, because a member does not respond or \
+                           there is no quorum. The upgrade may already be permanent on some members. \
+                           To see which members can still be rolled back, run \"quorate ctl upgrade \
+                           status\". When all members are healthy, run \"quorate ctl upgrade \
+                           finalize\" again";
+                Err(Status::aborted(why).into())
+            }
+            Err(status) => Err(status.into()),
+        }
     }
 }
 
@@ -96,6 +74,7 @@ fn row(member: &UpgradeMember) -> Vec<String> {
     let version = |version: u64| if version == 0 { "unknown".into() } else { version.to_string() };
     let notes = [(!member.connected, "not connected"), (member.hold, "holds the version")];
     let notes: Vec<&str> = notes.into_iter().filter(|note| note.0).map(|note| note.1).collect();
+
     vec![
         format!("{:x}", member.id),
         member.name.escape_debug().to_string(),
@@ -153,10 +132,12 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     if is_finalized(status) {
         return format!("Cluster version {}.", cluster_version(status));
     }
+
     let rollback = match names(status, |member| member.required_version > version) {
         None => "Any member can be rolled back.".to_string(),
         Some(names) => format!("These members can no longer be rolled back: {names}."),
     };
+
     let is_behind = |member: &UpgradeMember| member.supported_version < target || !member.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
@@ -171,15 +152,16 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     } else if let Some(seconds) = status.finalizes_in_seconds {
         format!(
             "The upgrade to cluster version {target} will be finalized automatically after a \
-                 delay of {}. To finalize it now, run {finalize}.",
+             delay of {}. To finalize it now, run {finalize}.",
             delay(seconds)
         )
     } else {
         format!(
             "The upgrade to cluster version {target} will not be finalized automatically. To \
-                 finalize it, run {finalize}."
+             finalize it, run {finalize}."
         )
     };
+
     format!("Cluster version {}. {rollback} {next}", cluster_version(status))
 }
 
