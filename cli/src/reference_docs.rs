@@ -1,9 +1,12 @@
 //! Generates the pages of `docs/reference/` that describe the command lines, from the same
 //! definitions that parse them. `tests/it/cli_reference_pages.rs` compares and rewrites the files.
+//!
+//! The pages name every flag and command, but leave the details of etcd's own to `--help`.
 
-use crate::server::config::flag_table::{GROUPS, Value};
+use crate::server::config::flag_table::{self, Flag, GROUPS, Support, Value};
 use crate::{ctl, utl};
 use clap::{Arg, Command};
+use std::collections::BTreeMap;
 
 const GENERATED: &str = "<!-- Generated from cli/src/. To update: \
                          UPDATE_DOCS=1 cargo test --features sim --test it reference_pages -->";
@@ -11,106 +14,239 @@ const GENERATED: &str = "<!-- Generated from cli/src/. To update: \
 const FLAGS_INTRO: &str = "\
 Every flag can also be set by an environment variable (`ETCD_DATA_DIR` for `--data-dir`) or in the
 file named by `--config-file`. A `DURATION` has a unit: `500ms`, `10s`, `5m` or `1h30m`. A flag
-that is listed without a value is a boolean; turn it off with `--flag=false`.
+without a placeholder is a boolean; turn it off with `--flag=false`. Defaults are in parentheses.
 
-Flags marked **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
-must keep their default value, or the member refuses to start.
-[Configuration syntax](../deploy/configuration.md) describes the format of flag values and of the
-configuration file. [Compatibility](../from-etcd/compatibility.md) lists the differences from etcd.
+Flags with **no effect** are accepted for compatibility with etcd. Flags marked **not supported**
+must keep their default value, or the member refuses to start. See also the
+[configuration syntax](../deploy/configuration.md) and the
+[differences from etcd](../from-etcd/compatibility.md).
 ";
 
 const CTL_INTRO: &str = "\
 `quorate ctl` is the client for a running Quorate or etcd cluster. It accepts etcdctl's commands and
-flags, and is also installed as `quoratectl`.
+flags, and is also installed as `quoratectl`. Add `--help` to a command for its arguments, options
+and examples. On this page, defaults are in parentheses.
 
-On a terminal, the `keyspace` commands print tables with headers and readable sizes. When
-their output is piped or redirected, they print one comma-separated row per line. In those rows,
-sizes are in bytes, and `-` stands for an unset or unknown value. Scripts can also use `-w json`.
+## Output for scripts
 
-With `-w json`, the commands below print the following JSON:
+When piped, the `keyspace` commands print comma-separated rows, with sizes in bytes and `-` for an
+unset or unknown value. They also accept `-w json`. Other commands then print objects with these
+fields:
 
-| command | fields |
-|---|---|
-| `diagnose` | A JSON object with `healthy`, `members` (a count), `cluster_version`, and the lists `notes` and `problems`. Each problem has the fields `kind`, `problem` and `remedy`. Scripts should match on `kind`, because the wording of the other two fields may change |
-| `top` | One JSON object per refresh, on one line, with a list `members`. Each entry has the fields `endpoint`, `name` and `role`. If the member could not be queried, the entry also has `error`. Otherwise it has `raft_lag` (in Raft entries), `puts_per_second`, `rpcs_per_second`, `read_seconds` (latency of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`, `alarms` and `memory_bytes`. A figure that was not measured is `null` |
-| `history` | A JSON object with `key`, `compact_revision` and a list `events`. Each event has `type` (`PUT` or `DELETE`) and `kv` (the key-value pair). Keys and values are base64-encoded, as in `get -w json` |
-| `du` | A JSON object with `revision`, `keys` (total number of keys), `bytes` (their total size) and a list `prefixes`. Each entry of the list has the fields `prefix`, `keys` and `bytes` |
+- `diagnose`: `healthy`, `members` (a count), `cluster_version`, and the lists `notes` and
+  `problems`. A problem has `kind`, `problem` and `remedy`. Match on `kind`, because the wording of
+  the others may change.
+- `top`: one line per refresh, with a list `members`. An entry has `endpoint`, `name`, `role`, and
+  either `error` or `raft_lag` (in Raft entries), `puts_per_second`, `rpcs_per_second`,
+  `read_seconds` (of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`,
+  `alarms` and `memory_bytes`. A figure that was not measured is `null`.
+- `history`: `key`, `compact_revision` and a list `events`. An event has `type` (`PUT` or `DELETE`)
+  and `kv`. Keys and values are base64-encoded, as in `get -w json`.
+- `du`: `revision`, the totals `keys` and `bytes`, and a list `prefixes`. An entry has `prefix`,
+  `keys` and `bytes`.
 ";
 
 const UTL_INTRO: &str = "\
 `quorate utl` works on snapshots and on the data directories of stopped members, and runs continuous
-backups. It accepts etcdutl's commands and flags, and is also installed as `quorateutl`.
+backups. It accepts etcdutl's commands and flags, and is also installed as `quorateutl`. Add `--help`
+to a command for its arguments, options and examples. On this page, defaults are in parentheses.
 ";
+
+/// The page of `quorate ctl` or `quorate utl`.
+struct ToolPage {
+    name: &'static str,
+    intro: &'static str,
+    /// The commands that etcd's tool has too. An entry also covers its subcommands.
+    etcd_commands: &'static [&'static str],
+}
+
+const CTL: ToolPage = ToolPage {
+    name: "ctl",
+    intro: CTL_INTRO,
+    etcd_commands: &[
+        "alarm",
+        "auth",
+        "check",
+        "compaction",
+        "completion",
+        "defrag",
+        "del",
+        "downgrade",
+        "elect",
+        "endpoint",
+        "get",
+        "lease",
+        "lock",
+        "make-mirror",
+        "member add",
+        "member list",
+        "member promote",
+        "member remove",
+        "member update",
+        "move-leader",
+        "put",
+        "role",
+        "snapshot",
+        "txn",
+        "user",
+        "version",
+        "watch",
+    ],
+};
+
+const UTL: ToolPage = ToolPage {
+    name: "utl",
+    intro: UTL_INTRO,
+    etcd_commands: &[
+        "completion",
+        "defrag",
+        "hashkv",
+        "migrate",
+        "snapshot restore",
+        "snapshot status",
+        "version",
+    ],
+};
+
+/// Maps the description of each option to a link to the first section that has it. Many commands
+/// share options, and the later ones only refer to that section.
+type Described = BTreeMap<String, String>;
 
 /// Returns the file name and content of each page.
 pub fn pages() -> [(&'static str, String); 3] {
+    let mut described = Described::new();
     [
-        ("flags.md", flags()),
-        ("ctl.md", tool("quorate ctl", CTL_INTRO, &ctl::command())),
-        ("utl.md", tool("quorate utl", UTL_INTRO, &utl::command())),
+        ("flags.md", flags_page()),
+        ("ctl.md", CTL.render(&ctl::command(), &mut described)),
+        ("utl.md", UTL.render(&utl::command(), &mut described)),
     ]
 }
 
-fn flags() -> String {
+fn flags_page() -> String {
     let mut out = format!("# Server flags\n\n{GENERATED}\n\n{FLAGS_INTRO}");
+
     for (heading, flags) in GROUPS {
-        out += &format!("\n## {heading}\n\n| flag | default | description |\n|---|---|---|\n");
-        for flag in *flags {
-            let value = match flag.value {
-                Value::Switch => String::new(),
-                Value::Named(value) => format!(" {value}"),
-            };
-            let mut text = sentence(flag.help);
-            if flag.was_experimental {
-                text += &format!(" Also accepted as `--experimental-{}`.", flag.name);
-            }
-            if let Some(note) = flag.support.note() {
-                text += &format!(" (**{note}**)");
-            }
-            out += &format!("| `--{}{value}` | {} | {text} |\n", flag.name, code(flag.default));
+        let (ignored, described): (Vec<&Flag>, Vec<&Flag>) =
+            flags.iter().partition(|flag| flag.support == Support::Ignored);
+
+        out += &format!("\n## {heading}\n\n");
+        out.extend(described.into_iter().map(flag_item));
+        if !ignored.is_empty() {
+            let names: Vec<_> = ignored.iter().map(|flag| format!("`--{}`", flag.name)).collect();
+            out += &format!("- **No effect:** {}.\n", names.join(", "));
         }
     }
+
+    let renamed = flag_table::flags().filter(|flag| flag.was_experimental);
+    let renamed: Vec<_> = renamed.map(|flag| format!("`--experimental-{}`", flag.name)).collect();
+    out += "\n## Experimental names\n\n";
+    out +=
+        &format!("These are the same as the flags without the prefix: {}.\n", renamed.join(", "));
     out
 }
 
-fn tool(name: &str, intro: &str, tool: &Command) -> String {
-    let mut out =
-        format!("# {name}\n\n{GENERATED}\n\n{intro}\n| command | description |\n|---|---|\n");
-    for command in visible(tool) {
-        let word = command.get_name();
-        out += &format!("| [`{word}`](#{word}) | {} |\n", about(command));
-    }
-    out += &format!("\n## Global options\n{}", arguments(tool));
-    for command in visible(tool) {
-        section(&mut out, (name, tool.get_name()), "", command);
-    }
-    out
+fn flag_item(flag: &Flag) -> String {
+    let value = match flag.value {
+        Value::Switch => String::new(),
+        Value::Named(value) => format!(" {value}"),
+    };
+    let default = parenthesized(flag.default);
+    let note = flag.support.note().map(|note| format!(" (**{note}**)")).unwrap_or_default();
+    format!("- `--{}{value}`{default}: {}{note}\n", flag.name, sentence(flag.help))
 }
 
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|command| !command.is_hide_set())
+/// A command without subcommands.
+struct Leaf<'a> {
+    /// The words that select the command, such as `member add`.
+    path: String,
+    command: &'a Command,
+    /// Its own options, and those of its parents other than the tool itself.
+    options: Vec<&'a Arg>,
 }
 
-/// Appends the Markdown sections for `command` and its subcommands to `out`. `names` holds two
-/// names of the tool: the one to print on the page, and the one that the help examples use.
-fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
-    let path = format!("{parent}{}", command.get_name());
-    let level = if parent.is_empty() { "##" } else { "###" };
-    let text = command.get_long_about().map_or_else(|| about(command), ToString::to_string);
-    *out += &format!("\n{level} {path}\n\n{text}\n");
-    if !command.has_subcommands() {
-        let positionals = command.get_positionals().filter(|arg| !arg.is_hide_set());
-        let usage: String = positionals.map(|arg| format!(" {}", positional(arg))).collect();
-        *out += &format!("\nUsage: `{} {path} [OPTIONS]{usage}`\n", names.0);
+impl ToolPage {
+    fn render(&self, tool: &Command, described: &mut Described) -> String {
+        let (etcd_commands, own_commands): (Vec<Leaf>, Vec<Leaf>) =
+            leaves(tool, "", &[]).into_iter().partition(|leaf| self.etcd_has(&leaf.path));
+
+        let mut out = format!("# quorate {}\n\n{GENERATED}\n\n{}", self.name, self.intro);
+        out += "\n## Global options\n\n";
+        out += &self.option_list("global options", &options(tool), described);
+
+        out += &format!("\n## Commands of etcd{}\n\n", self.name);
+        for leaf in etcd_commands {
+            out += &format!("- `{}`: {}", usage(&leaf), about(leaf.command));
+            if !leaf.options.is_empty() {
+                let names: Vec<_> = leaf.options.iter().map(|arg| option_name(arg)).collect();
+                out += &format!(" Options: {}.", names.join(", "));
+            }
+            out += "\n";
+        }
+
+        out += "\n## Commands that Quorate adds\n";
+        for leaf in own_commands {
+            out += &format!("\n### {}\n\n`{}`: {}\n", leaf.path, usage(&leaf), about(leaf.command));
+            if !leaf.options.is_empty() {
+                out += "\n";
+                out += &self.option_list(&leaf.path, &leaf.options, described);
+            }
+        }
+        out
     }
-    *out += &arguments(command);
-    if let Some(more) = command.get_after_help().filter(|_| !command.has_subcommands()) {
-        let more = more.to_string().replace(&format!("  {} ", names.1), &format!("{} ", names.0));
-        *out += &format!("\n```text\n{}\n```\n", more.replace("Examples:\n", "").trim());
+
+    fn etcd_has(&self, path: &str) -> bool {
+        let parent = path.split_once(' ').map_or(path, |(parent, _)| parent);
+        self.etcd_commands.contains(&path) || self.etcd_commands.contains(&parent)
     }
-    for subcommand in visible(command) {
-        section(out, names, &format!("{path} "), subcommand);
+
+    /// Returns the list of `options` for the section with the heading `section`.
+    fn option_list(&self, section: &str, options: &[&Arg], described: &mut Described) -> String {
+        let link = format!("[{section}]({}.md#{})", self.name, section.replace(' ', "-"));
+        let mut out = String::new();
+        let mut repeated = BTreeMap::<String, Vec<String>>::new();
+
+        for arg in options {
+            let item = option_item(arg);
+            match described.get(&item) {
+                Some(first) => repeated.entry(first.clone()).or_default().push(option_name(arg)),
+                None => {
+                    out += &item;
+                    described.insert(item, link.clone());
+                }
+            }
+        }
+
+        for (first, names) in repeated {
+            out += &format!("- {}: see {first}.\n", names.join(", "));
+        }
+        out
     }
+}
+
+/// Returns the visible commands below `parent`. Their paths begin with `prefix`, and their options
+/// with `inherited`.
+fn leaves<'a>(parent: &'a Command, prefix: &str, inherited: &[&'a Arg]) -> Vec<Leaf<'a>> {
+    let mut found = Vec::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let path = format!("{prefix}{}", command.get_name());
+        let options = [inherited, &options(command)].concat();
+        if command.has_subcommands() {
+            found.extend(leaves(command, &format!("{path} "), &options));
+        } else {
+            found.push(Leaf { path, command, options });
+        }
+    }
+    found
+}
+
+/// Returns a command's options, including those that `--help` hides.
+fn options(command: &Command) -> Vec<&Arg> {
+    command.get_arguments().filter(|arg| !arg.is_positional()).collect()
+}
+
+fn usage(leaf: &Leaf) -> String {
+    let positionals = leaf.command.get_positionals().filter(|arg| !arg.is_hide_set());
+    positionals.fold(leaf.path.clone(), |usage, arg| format!("{usage} {}", positional(arg)))
 }
 
 fn about(command: &Command) -> String {
@@ -134,50 +270,44 @@ fn positional(arg: &Arg) -> String {
     }
 }
 
-/// Returns the table of a command's arguments and options, including options that `--help` hides.
-fn arguments(command: &Command) -> String {
-    let listed = command.get_arguments().filter(|arg| !(arg.is_positional() && arg.is_hide_set()));
-    let rows: String = listed.map(|arg| row(command, arg)).collect();
-    match rows.is_empty() {
-        true => rows,
-        false => format!("\n| argument | default | description |\n|---|---|---|\n{rows}"),
-    }
+fn long_name(arg: &Arg) -> &str {
+    arg.get_long().unwrap_or_else(|| panic!("the option {} has no long name", arg.get_id()))
 }
 
-fn row(command: &Command, arg: &Arg) -> String {
-    let name = match arg.get_long() {
-        None => value_name(arg),
-        Some(long) => {
-            let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
-            let value = match arg.get_action().takes_values() {
-                true if arg.is_require_equals_set() => "[=BOOL]".to_string(),
-                true => format!(" {}", value_name(arg)),
-                false => String::new(),
-            };
-            format!("{short}--{long}{value}")
-        }
+fn option_name(arg: &Arg) -> String {
+    format!("`--{}`", long_name(arg))
+}
+
+/// Returns the list item that describes an option.
+fn option_item(arg: &Arg) -> String {
+    let long = long_name(arg);
+    let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    let value = match arg.get_action().takes_values() {
+        true if arg.is_require_equals_set() => "[=BOOL]".to_string(),
+        true => format!(" {}", value_name(arg)),
+        false => String::new(),
     };
-    let help =
-        arg.get_help().unwrap_or_else(|| panic!("{name} of {} has no help", command.get_name()));
+    let default = match arg.get_default_values() {
+        [default, ..] if !arg.is_hide_default_value_set() => {
+            parenthesized(&default.to_string_lossy())
+        }
+        _ => String::new(),
+    };
+
+    let help = arg.get_help().unwrap_or_else(|| panic!("--{long} has no help"));
     let mut text = sentence(&help.to_string());
-    let choices: Vec<String> =
-        arg.get_possible_values().iter().map(|value| code(value.get_name())).collect();
-    if !choices.is_empty() && !arg.is_require_equals_set() && arg.get_action().takes_values() {
-        text += &format!(" One of {}.", choices.join(", "));
-    }
-    if arg.is_required_set() && !arg.is_positional() {
+    if arg.is_required_set() {
         text += " Required.";
     }
     if let Some(variable) = arg.get_env() {
         text += &format!(" Variable: `{}`.", variable.display());
     }
-    let default = arg.get_default_values().first().filter(|_| !arg.is_hide_default_value_set());
-    let default = default.map(|value| code(&value.to_string_lossy())).unwrap_or_default();
-    format!("| `{name}` | {default} | {text} |\n")
+
+    format!("- `{short}--{long}{value}`{default}: {text}\n")
 }
 
-fn code(text: &str) -> String {
-    if text.is_empty() { String::new() } else { format!("`{text}`") }
+fn parenthesized(default: &str) -> String {
+    if default.is_empty() { String::new() } else { format!(" (`{default}`)") }
 }
 
 /// Formats a help text as a Markdown sentence, with flag names as inline code.
@@ -188,8 +318,8 @@ fn sentence(help: &str) -> String {
         is_in_code ^= word.matches('`').count() % 2 == 1;
         let name = word.trim_start_matches('(').trim_end_matches([',', ';', '.', ')', ':']);
         match !was_in_code && (name.starts_with("--") || name == "*") {
-            true => word.replacen(name, &code(name), 1),
-            false => word.replace('|', "\\|"),
+            true => word.replacen(name, &format!("`{name}`"), 1),
+            false => word.to_string(),
         }
     });
     format!("{}.", words.collect::<Vec<_>>().join(" ").trim_end_matches('.'))

@@ -1,4 +1,4 @@
-//! Generates the tables of docs/reference/metrics.md and docs/reference/keyspace-api.md, and checks
+//! Generates the lists of docs/reference/metrics.md and docs/reference/keyspace-api.md, and checks
 //! that the pages are current. `UPDATE_DOCS=1` rewrites them.
 
 use crate::harness::{Cluster, http_get, repository};
@@ -51,7 +51,7 @@ const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("quorate_peer_initial_state_mismatch", &["Remote"]),
 ];
 
-/// The sections of the metrics page, as (heading, prefixes of metric names). A metric is listed in
+/// The sections for Quorate's own metrics, as (heading, prefixes of metric names). A metric is listed in
 /// the first section that has a matching prefix.
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Keyspaces", &["quorate_keyspace"]),
@@ -69,8 +69,6 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ),
     ("Continuous backup", &["quorate_backup_"]),
     ("Members and versions", &["quorate_"]),
-    ("etcd-compatible metrics", &["etcd_"]),
-    ("gRPC and process", &[""]),
 ];
 
 struct Metric {
@@ -78,6 +76,16 @@ struct Metric {
     help: String,
     /// `None` if the metric has no series, so that its labels are unknown.
     labels: Option<Vec<String>>,
+}
+
+impl Metric {
+    /// Formats the metric's `name` with the names of its labels, as in `name{first,second}`.
+    fn selector(&self, name: &str) -> String {
+        match &self.labels {
+            Some(labels) if !labels.is_empty() => format!("`{name}{{{}}}`", labels.join(",")),
+            _ => format!("`{name}`"),
+        }
+    }
 }
 
 /// Parses Prometheus' text format.
@@ -130,17 +138,29 @@ fn exported_metrics() -> BTreeMap<String, Metric> {
 fn the_metrics_reference_is_current() {
     let mut metrics = exported_metrics();
     let mut page = String::new();
+
     for (heading, prefixes) in SECTIONS {
+        let items =
+            metrics.extract_if(.., |name, _| prefixes.iter().any(|it| name.starts_with(it)));
+        let items: Vec<_> = items.collect();
+        assert!(!items.is_empty(), "no metric is exported for {heading}");
+
         page += &format!("\n## {heading}\n\n");
-        page += "| metric | type | labels | description |\n|---|---|---|---|\n";
-        let rows = metrics.extract_if(.., |name, _| prefixes.iter().any(|it| name.starts_with(it)));
-        let rows: Vec<_> = rows.collect();
-        assert!(!rows.is_empty(), "no metric is exported for {heading}");
-        for (name, Metric { kind, help, labels }) in rows {
-            let labels: Vec<_> = labels.iter().flatten().map(|it| format!("`{it}`")).collect();
-            page += &format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
+        for (name, metric) in items {
+            page += &format!("- {} ({}): {}\n", metric.selector(&name), metric.kind, metric.help);
         }
     }
+
+    // The remaining metrics are etcd's, and their help texts stay on the `/metrics` page.
+    let mut by_kind = BTreeMap::<&str, Vec<String>>::new();
+    for (name, metric) in &metrics {
+        by_kind.entry(&metric.kind).or_default().push(metric.selector(name));
+    }
+    page += "\n## etcd-compatible metrics\n";
+    for (kind, selectors) in by_kind {
+        page += &format!("\nOf the type {kind}:\n{}.\n", selectors.join(",\n"));
+    }
+
     assert_current("docs/reference/metrics.md", &page);
 }
 
@@ -150,103 +170,61 @@ fn commented_lines(source: &str) -> Vec<(&str, String)> {
     for line in source.lines().map(str::trim) {
         match line.strip_prefix("//") {
             Some(text) => comment.push(text.trim()),
-            None => lines.push((line, std::mem::take(&mut comment).join("\n"))),
+            None => lines.push((line, std::mem::take(&mut comment).join(" "))),
         }
     }
     lines
 }
 
-/// Formats a protobuf type name as Markdown. Only Quorate's own messages and enums become links,
-/// because scalars and etcd's messages have no section on the page.
-fn type_link(name: &str) -> String {
-    if name.starts_with(char::is_uppercase) {
-        format!("[{name}](#{})", name.to_lowercase())
-    } else {
-        format!("`{name}`")
-    }
-}
-
-/// The section of one RPC. `signature` is what follows `rpc ` in the `.proto` file.
-fn rpc_section(service: &str, signature: &str, comment: &str) -> String {
-    let [name, request, _, response, _] = signature.split(['(', ')']).collect::<Vec<_>>()[..]
-    else {
-        panic!("cannot parse the RPC {signature:?}")
-    };
-    assert!(!comment.is_empty(), "{service}.{name} has no comment");
+/// The list item of one RPC, with the first sentence of its `comment`.
+fn rpc_item(service: &str, name: &str, comment: &str) -> String {
     let rpc = &RPCS[rpc_table::find(&format!("/quorate.{service}/{name}")).expect("a row of RPCS")];
     let (route, _) = PATHS.iter().find(|(_, path)| *path == rpc.path).expect("a JSON route");
-    let permission = match rpc.access {
-        Access::Admin | Access::AdminNow => "root role",
-        Access::Known => "any user",
-        Access::Open => "none",
-        Access::ByRequest => "depends on the request",
-    };
-    let response = match response.strip_prefix("stream ") {
-        Some(message) => format!("stream of {}", type_link(message)),
-        None => type_link(response),
-    };
-    format!(
-        "\n### {service}.{name}\n\n\
-         | JSON route | request | response | permission | on a learner |\n|---|---|---|---|---|\n\
-         | `POST /v3/{route}` | {} | {response} | {permission} | {} |\n\n{comment}\n",
-        type_link(request),
-        if rpc.on_learner { "yes" } else { "no" },
-    )
-}
+    let summary = comment.split_inclusive(". ").next().expect("a comment").trim_end();
 
-/// The table row of a field or an enum value, with the table's header if it is the first one.
-fn field_row(declaration: &str, comment: &str, is_first: bool) -> String {
-    assert!(!comment.is_empty(), "{declaration:?} has no comment");
-    let comment = comment.replace('\n', " ");
-    let (header, row) = match declaration.split(' ').collect::<Vec<_>>()[..] {
-        [value] => ("| value | description |\n|---|---|", format!("| `{value}` | {comment} |\n")),
-        [ref modifiers @ .., kind, name] => {
-            let kind = [modifiers, &[type_link(kind).as_str()]].concat().join(" ");
-            let row = format!("| `{name}` | {kind} | {comment} |\n");
-            ("| field | type | description |\n|---|---|---|", row)
-        }
-        [] => unreachable!("split returns at least one item"),
+    // The head of the page states the usual case: only root may call, and not on a learner.
+    let permission = match rpc.access {
+        Access::Admin | Access::AdminNow => "",
+        Access::Known => " Any user may call it.",
+        Access::Open => " It needs no user.",
+        Access::ByRequest => " The permission depends on the request.",
     };
-    if is_first { format!("\n{header}\n{row}") } else { row }
+    let learner = if rpc.on_learner { " Learners serve it." } else { "" };
+
+    format!("- `{name}` (`/v3/{route}`): {summary}{permission}{learner}\n")
 }
 
 #[test]
 fn the_keyspace_api_reference_is_current() {
-    let source = ["keyspaces", "members", "upgrade", "migration", "storage"]
-        .map(|name| read(&format!("proto/{name}.proto")))
-        .concat();
-    let (mut services, mut messages) = (String::new(), String::new());
-    let (mut current, mut is_first_field, mut rpc_count) = ("", true, 0);
-    for (line, comment) in commented_lines(&source) {
-        let Some((keyword, rest)) = line.split_once(' ') else { continue };
-        let name = rest.split(' ').next().expect("a name");
-        let paragraph = if comment.is_empty() { String::new() } else { format!("\n{comment}\n") };
-        match keyword {
-            "syntax" | "package" | "import" => {}
-            "service" => {
-                current = name;
-                services += &format!("\n## The {name} service\n{paragraph}");
-            }
-            "rpc" => {
-                services += &rpc_section(current, rest, &comment);
-                rpc_count += 1;
-            }
-            "message" | "enum" => {
-                messages += &format!("\n### {name}\n{paragraph}");
-                if line.ends_with("{}") {
-                    messages += "\nThis message has no fields.\n";
+    let (mut page, mut rpc_count) = (String::new(), 0);
+
+    for file in ["keyspaces", "members", "upgrade", "migration", "storage"] {
+        let source = read(&format!("proto/{file}.proto"));
+        let mut service = "";
+        for (line, comment) in commented_lines(&source) {
+            match line.split([' ', '(']).collect::<Vec<_>>()[..] {
+                ["service", name, ..] => {
+                    service = name;
+                    let link = format!("[{file}.proto](../../proto/{file}.proto)");
+                    page += &format!("\n## The {name} service\n\n{comment} See {link}.\n\n");
                 }
-                is_first_field = true;
-            }
-            _ => {
-                let (declaration, _) = line.split_once(" = ").expect("a field or an enum value");
-                messages += &field_row(declaration, &comment, std::mem::take(&mut is_first_field));
+                ["rpc", name, ..] => {
+                    assert!(!comment.is_empty(), "{service}.{name} has no comment");
+                    page += &rpc_item(service, name, &comment);
+                    rpc_count += 1;
+                }
+                ["syntax", ..] => {}
+                // The page leaves fields and enum values to these comments.
+                _ if line.contains(" = ") => {
+                    assert!(!comment.is_empty(), "{line:?} has no comment")
+                }
+                _ => {}
             }
         }
     }
+
     let own = RPCS.iter().filter(|rpc| rpc.service().starts_with("quorate.")).count();
     assert_eq!(rpc_count, own, "a .proto file with Quorate's own RPCs is not on the page");
-    let page = format!("{services}\n## Messages\n{messages}");
     assert_current("docs/reference/keyspace-api.md", &page);
 }
 
