@@ -16,6 +16,7 @@ mod outages;
 mod peeked;
 mod peer_port;
 mod provisional;
+mod read_rounds;
 mod remote;
 mod response;
 mod routes;
@@ -63,6 +64,7 @@ struct Services {
     keyspace: Option<String>,
     destination: Arc<Destination>,
     routes: Mutex<RouteCache>,
+    read_rounds: read_rounds::ReadRounds,
     kv: KvService<KeyspaceAccess>,
     watch: WatchService,
     lease: LeaseService<KeyspaceAccess>,
@@ -137,6 +139,7 @@ impl Front {
             storage: StorageService { node: access.clone() },
             upgrade: UpgradeService { node: access },
             message_bytes_max: bytes,
+            read_rounds: Default::default(),
             keyspace,
             destination,
             routes: Mutex::default(),

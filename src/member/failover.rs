@@ -4,6 +4,7 @@
 use super::NodeHandle;
 use super::stop::StopState;
 use quorate_engine::core::action::Action;
+use quorate_engine::io::Mono;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -46,6 +47,19 @@ impl NodeHandle {
                 return false;
             }
             self.sleep_until(self.now() + Duration::from_millis(1) + waited / 4).await;
+        }
+        true
+    }
+
+    /// Returns whether the keyspace has a leader, or this member has begun to stop, by the `deadline`.
+    pub(crate) async fn outwait_leaderlessness(&self, deadline: Mono) -> bool {
+        while !self.has_leader() && !self.is_draining() {
+            if self.now() >= deadline {
+                return false;
+            }
+
+            let pause = self.leaderless_for().min(self.election_timeout()) / 20;
+            self.sleep_until(deadline.min(self.now() + Duration::from_millis(1) + pause)).await;
         }
         true
     }

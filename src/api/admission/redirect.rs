@@ -88,11 +88,15 @@ pub(crate) fn is_patient_write(rpc: &Rpc, headers: &HeaderMap) -> bool {
     is_write && is_go && !needs_leader(headers)
 }
 
-/// Rewords the error of a write that has waited for a leader in vain, and so was never proposed. The client
+/// Returns the error of a write that has waited for a leader in vain, and so was never proposed. The client
 /// then repeats it until its own deadline, as it does with etcd.
+pub(crate) fn unsent_write() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
 pub(crate) fn reword_unsent_write(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()).filter(is_no_leader) {
-        Some(_) => Status::deadline_exceeded("context deadline exceeded").into_http(),
+        Some(_) => unsent_write().into_http(),
         None => response,
     }
 }

@@ -46,10 +46,9 @@ pub(crate) async fn lacks_leader(node: &NodeHandle, rpc: &Rpc, headers: &http::H
     // A member of etcd can take an election timeout longer to give up its leader. It accepts requests
     // meanwhile, and serves them after a short outage.
     if node.leaderless_for() < node.election_timeout() {
-        while !node.has_leader() && !has_given_up_on_leader(node) && !node.is_draining() {
-            node.sleep_until(node.now() + Duration::from_millis(1) + node.leaderless_for() / 20)
-                .await;
-        }
+        let patience = (LEADERLESS_ELECTIONS - 1) * node.election_timeout();
+        node.outwait_leaderlessness(node.now() + patience.saturating_sub(node.leaderless_for()))
+            .await;
     }
     !node.has_leader()
 }

@@ -10,9 +10,9 @@ use super::provisional::Provisional;
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::redirect::{
-    call_key, is_patient_write, is_repeated_elsewhere, refusal, reword_unsent_write,
+    call_key, is_patient_write, is_repeated_elsewhere, refusal, reword_unsent_write, unsent_write,
 };
-use crate::api::admission::require_leader::{has_given_up_on_leader, needs_leader};
+use crate::api::admission::require_leader::{has_given_up_on_leader, is_go_client, needs_leader};
 use crate::api::errors::{is_no_leader, is_timeout};
 use crate::api::relay_channels::is_withheld;
 use crate::api::routing::detour::Detour;
@@ -20,8 +20,11 @@ use crate::api::routing::forwarding::{self, Hop};
 use crate::api::rpc_table::{Kind, Rpc};
 use crate::api::services::watch::relay;
 use crate::member::NodeHandle;
-use quorate_engine::io::biased_select;
+use http_body::Body as _;
+use quorate_engine::io::{biased_select, until};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
@@ -35,9 +38,9 @@ pub(super) fn may_detour<B>(rpc: &Rpc, request: &Request<B>) -> bool {
 
 /// Fails with an error after which the client tries its next endpoint, if it would and that may help.
 /// `reason` says why this member cannot serve the group.
-pub(super) fn send_away(
+pub(super) async fn send_away(
     (node, group): (&NodeHandle, GroupId),
-    (rpc, request, peeked): (&Rpc, &Request<Body>, &Peeked),
+    (rpc, request, peeked): (&Rpc, &mut Request<Body>, &Peeked),
     in_flight: Option<&InFlight>,
     reason: &str,
 ) -> Result<(), Status> {
@@ -48,10 +51,16 @@ pub(super) fn send_away(
     }
 
     let key = call_key(rpc, headers, &peeked.beginning, node.now());
-    match refusals.spend_attempt(key, node.now()) {
-        true => Err(refusal(rpc, reason)),
-        false => Ok(()),
+    if !refusals.spend_attempt(key, node.now()) {
+        return Ok(());
     }
+
+    // `KeepAliveOnce` gives up with `EOF` if its stream ends before it has sent the request.
+    if rpc.method() == "LeaseKeepAlive" {
+        let request_arrives = poll_fn(|cx| Pin::new(request.body_mut()).poll_frame(cx));
+        until(&**node.clock(), node.now() + node.election_timeout() / 5, request_arrives).await;
+    }
+    Err(refusal(rpc, reason))
 }
 
 impl Services {
@@ -63,7 +72,7 @@ impl Services {
     ) -> Result<Response<Body>, Status> {
         let node = &self.node.clone();
         let (mut request, peeked) = Peeked::from(rpc, request).await?;
-        let deadline = node.now() + node.request_timeout();
+        let mut deadline = node.now() + node.request_timeout();
 
         let credentials = Credentials::of(request.headers(), request.extensions());
         let needs_quorum = !peeked.is_serializable() || credentials.are_ahead_of(node);
@@ -94,17 +103,38 @@ impl Services {
                 && rpc.method() == "LeaseKeepAlive"
                 && has_given_up_on_leader(node);
             if !is_told {
-                let call = (rpc, &request, &peeked);
-                send_away((node, node.group()), call, in_flight.as_ref(), outage.reason())?;
+                let call = (rpc, &mut request, &peeked);
+                send_away((node, node.group()), call, in_flight.as_ref(), outage.reason()).await?;
             }
         }
 
-        let is_patient = is_patient_write(rpc, request.headers());
+        // A write that waited in the core could be proposed with no time left, and so have an unknown outcome.
+        if is_patient_write(rpc, request.headers()) {
+            if !node.outwait_leaderlessness(deadline).await {
+                return Err(unsent_write());
+            }
+            let response = self.call_here_or_repeat(rpc, request, peeked, in_flight).await;
+            return Ok(reword_unsent_write(response));
+        }
+
+        // The Go client repeats a read often enough by itself.
+        let headers = request.headers();
+        let is_plain_read =
+            rpc.method() == "Range" && !is_go_client(headers) && !needs_leader(headers);
+        if is_plain_read && needs_quorum && is_forwardable && !node.has_leader() {
+            let round = self.read_rounds.join(node.now(), node.request_timeout());
+            if round > node.now() {
+                deadline = round + node.request_timeout();
+                let detour = Detour::new(self.destination.clone(), rpc, &request);
+                biased_select! {
+                    _ = node.outwait_leaderlessness(round) => {},
+                    _ = detour.until_needed() => {},
+                }
+            }
+        }
+
         let has_deadline = needs_quorum && rpc.service() == "etcdserverpb.KV";
         let call = self.call_here_or_repeat(rpc, request, peeked, in_flight);
-        if is_patient {
-            return Ok(reword_unsent_write(call.await));
-        }
 
         // The wait for an election counts towards the request's time. With a leader, a read may be long.
         let is_late = async {
@@ -127,7 +157,7 @@ impl Services {
         in_flight: Option<InFlight>,
     ) -> Result<Response<Body>, Status> {
         let node = &self.node;
-        let (request, peeked) = Peeked::from(rpc, request).await?;
+        let (mut request, peeked) = Peeked::from(rpc, request).await?;
 
         let refusals = in_flight.as_ref().and_then(InFlight::refusals);
         let is_delayed = rpc.kind == Kind::Unary && !peeked.is_serializable();
@@ -136,7 +166,8 @@ impl Services {
             && refusals.is_some_and(|it| !it.tolerates_slowness())
         {
             let reason = "its link to the leader loses messages";
-            send_away((node, node.group()), (rpc, &request, &peeked), in_flight.as_ref(), reason)?;
+            let call = (rpc, &mut request, &peeked);
+            send_away((node, node.group()), call, in_flight.as_ref(), reason).await?;
         }
         Ok(self.call_here_or_repeat(rpc, request, peeked, in_flight).await)
     }

@@ -91,14 +91,10 @@ impl Front {
         in_flight: &InFlight,
     ) -> Result<Request<Body>, Status> {
         let Some(rpc) = rpc else { return Ok(request) };
-        let (request, peeked) = Peeked::from(rpc, request).await?;
+        let (mut request, peeked) = Peeked::from(rpc, request).await?;
 
-        send_away(
-            (self.node(), group),
-            (rpc, &request, &peeked),
-            Some(in_flight),
-            outage.reason(),
-        )?;
+        let call = (rpc, &mut request, &peeked);
+        send_away((self.node(), group), call, Some(in_flight), outage.reason()).await?;
         Ok(request)
     }
 

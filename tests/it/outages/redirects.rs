@@ -59,6 +59,16 @@ async fn check_administrative_calls(address: &str) {
     maintenance.status(from_go(pb::StatusRequest {})).await.expect("a status needs no quorum");
 }
 
+/// Checks that a keep-alive stream is refused only after its client has had the time to send a request.
+async fn check_keep_alive(address: &str) {
+    let mut leases = pb::lease_client::LeaseClient::new(channel(address));
+    let began = tokio::time::Instant::now();
+
+    let refused = leases.lease_keep_alive(from_go(tokio_stream::pending())).await;
+    assert_eq!(refused.expect_err("no quorum").code(), Code::Unavailable);
+    assert!(began.elapsed() >= Duration::from_millis(200));
+}
+
 #[test]
 fn a_go_client_leaves_a_member_that_is_cut_off() {
     let cluster = Cluster::start("sem-redirects", 3, &[]);
@@ -93,6 +103,7 @@ fn a_go_client_leaves_a_member_that_is_cut_off() {
         assert_eq!(refused.expect_err("no quorum").message(), NOT_PROCESSED);
         kv.range(from_go(range(true))).await.expect("a serializable read needs no quorum");
         check_administrative_calls(&address).await;
+        check_keep_alive(&address).await;
 
         let (outcome, attempts) = put_patiently(&address, "timed out").await;
         let status = outcome.expect_err("no quorum");
