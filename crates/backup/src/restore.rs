@@ -232,10 +232,7 @@ pub trait RestoreSource {
     }
 
     /// Returns the highest Raft term that the source records, or zero.
-    #[doc(hidden)]
-    fn term(&self) -> Result<Term, RestoreError> {
-        Ok(Term::ZERO)
-    }
+    fn term(&self) -> Result<Term, RestoreError>;
 
     /// Returns the time at which the source's data was current, if it is known.
     fn timestamp(&self) -> Option<Timestamp> {

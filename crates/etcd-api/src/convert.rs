@@ -238,7 +238,6 @@ pub fn compact_from_proto(r: pb::CompactionRequest) -> CompactRequest {
     CompactRequest { revision: r.revision, physical: r.physical }
 }
 
-#[doc(hidden)]
 pub fn permission_from_proto(permission: authpb::Permission) -> Option<Permission> {
     use authpb::permission::Type;
     let kind = match Type::try_from(permission.perm_type).ok()? {
@@ -366,19 +365,16 @@ fn previous_from_proto(kv: mvccpb::KeyValue) -> Option<KeyValue> {
     Some(key_value_from_proto(kv)).filter(|kv| !kv.is_placeholder())
 }
 
-#[doc(hidden)]
 pub fn put_reply_from_proto(response: pb::PutResponse) -> PutReply {
     PutReply { prev_kv: response.prev_kv.and_then(previous_from_proto) }
 }
 
-#[doc(hidden)]
 pub fn delete_reply_from_proto(response: pb::DeleteRangeResponse) -> DeleteRangeReply {
     let prev_kvs = response.prev_kvs.into_iter().filter_map(previous_from_proto).collect();
     DeleteRangeReply { deleted: response.deleted, prev_kvs }
 }
 
 /// Converts another server's response to `txn`. Returns `None` unless it answers each operation.
-#[doc(hidden)]
 pub fn txn_reply_from_proto(txn: &TxnRequest, response: pb::TxnResponse) -> Option<TxnReply> {
     use pb::response_op::Response;
     let pb::TxnResponse { succeeded, responses, .. } = response;

@@ -1,9 +1,10 @@
-//! etcd's client API: the protobuf types, their gRPC servers and clients, their conversion to the types
-//! of `quorate_kv`, and the client that follows another cluster. It knows no running member.
+//! This crate is internal to Quorate, and any release may change its interface.
+//!
+//! It has etcd's client API: the protobuf types, their gRPC servers and clients, their conversion to the
+//! types of `quorate_kv`, and the client that follows another cluster. It knows no running member.
 
 pub mod convert;
 pub mod encoding;
-#[doc(hidden)]
 pub mod follower;
 pub mod grpc;
 pub mod proto;

@@ -79,7 +79,6 @@ impl Location {
     }
 
     /// Downloads a base snapshot to a scratch file, and verifies its checksum and revision.
-    #[doc(hidden)]
     pub async fn download_base(&self, name: &str, revision: i64) -> Result<ScratchFile, Error> {
         let scratch = self.scratch_file(&scratch_name(name));
         let mut file = SnapshotFile::new(scratch.create()?);

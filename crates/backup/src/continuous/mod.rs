@@ -52,7 +52,6 @@ mod store;
 mod timeline;
 
 pub use format::FORMAT;
-#[doc(hidden)]
 pub use history::is_history_name;
 pub use inspect::{BaseListing, HistoryListing, Verified, list, verify};
 pub use journal::{KeyspaceStatus, Status};

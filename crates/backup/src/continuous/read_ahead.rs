@@ -29,7 +29,6 @@ struct ReadAhead {
 impl Location {
     /// Returns this location, prepared for reading the `expected` objects in that order. The caller
     /// may skip some, or read others. A failed download is reported only if its object is read.
-    #[doc(hidden)]
     pub fn read_ahead(&self, expected: impl IntoIterator<Item = Object>) -> Location {
         let expected: Vec<Object> = expected.into_iter().collect();
         let positions = expected.iter().map(|object| object.name.clone()).zip(0..).collect();

@@ -76,7 +76,6 @@ impl Location {
         ScratchFile { disk: self.disk.clone(), path }
     }
 
-    #[doc(hidden)]
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let written = self.store.put(name, &mut std::iter::once(Ok(bytes))).await;
         written.map_err(|why| Error::Store(format!("cannot write {name}: {why}")))

@@ -36,7 +36,6 @@ pub enum AtDamagedEntry {
 
 /// Data that `salvage` could not recover.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Missing {
     /// A part of one keyspace's data in the store file. The string is the keyspace's name.
     Data(String, Loss),
@@ -93,7 +92,6 @@ impl fmt::Display for Missing {
 }
 
 /// The paths for salvaging one data directory.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct SalvagePaths {
     pub store: PathBuf,
@@ -103,7 +101,6 @@ pub struct SalvagePaths {
 }
 
 /// The result of `salvage_all`.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Salvaged {
     /// The salvaged state of each directory, for `Image::newest_of`.
@@ -153,7 +150,6 @@ pub fn salvage(
 }
 
 /// Salvages the data directories of several members of one cluster.
-#[doc(hidden)]
 pub fn salvage_all(
     disk: &Arc<dyn Disk>,
     paths: &[SalvagePaths],

@@ -241,8 +241,7 @@ impl StoreSource {
         *self.losses.entry(group).or_default() += weight;
     }
 
-    #[doc(hidden)]
-    pub fn loss(&self, group: GroupId) -> u64 {
+    pub(crate) fn loss(&self, group: GroupId) -> u64 {
         self.losses.get(&group).copied().unwrap_or(0)
     }
 
@@ -333,7 +332,6 @@ impl StoreSource {
         )))
     }
 
-    #[doc(hidden)]
     pub fn applier(&self) -> &Applier {
         &self.applier
     }

@@ -59,7 +59,6 @@ impl Image {
     /// Records in the manifest that this snapshot holds only the default keyspace. Such a snapshot
     /// has no timestamp. Without a manifest either, readers would mistake it for a whole-cluster
     /// snapshot from an earlier release.
-    #[doc(hidden)]
     pub fn describe_default_export(&mut self) {
         self.record_default(Coverage::Complete);
     }
@@ -70,7 +69,6 @@ impl Image {
     }
 
     /// Records that the keyspace of an export may be out of date.
-    #[doc(hidden)]
     pub fn mark_export_unconfirmed(&mut self) {
         if let Some(entry) = self.manifest.0.get_mut(&GroupId::ROOT) {
             entry.coverage = Coverage::Unconfirmed;

@@ -47,14 +47,10 @@ mod writer;
 pub use crate::restore::{MissingKeyspace, Timestamp, WalSource};
 pub use changes::{Change, Changes};
 pub use chunks::LoadChunks;
-pub use contents::Contents;
-#[doc(hidden)]
-pub use contents::RunningMember;
+pub use contents::{Contents, RunningMember};
 pub use directory::EtcdDirectory;
 pub use image::Image;
-#[doc(hidden)]
-pub use reader::open_snapshot;
-pub use reader::{Checksum, Series, Snapshot};
+pub use reader::{Checksum, Series, Snapshot, open_snapshot};
 pub use replay::{KeyspaceMeta, Replay, Versions};
 pub use restore::{BackgroundHash, RestoreOptions, RestoreReport, restore_file, restore_source};
 pub use rows::revision_key;

@@ -50,7 +50,6 @@ pub struct Checksum {
 }
 
 /// Opens a file that must be a snapshot.
-#[doc(hidden)]
 pub fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreError> {
     let path = &file.path().to_path_buf();
     let len = file.len()?;
@@ -162,7 +161,6 @@ impl Snapshot {
     }
 
     /// Returns the compact revision, and whether that compaction still has versions to remove.
-    #[doc(hidden)]
     pub fn compaction(&self, group: GroupId) -> Result<(i64, bool), RestoreError> {
         let meta = self.rows(&bucket_of(group, "meta"))?;
         let finished = self.compacted(&meta, rows::FINISHED_COMPACT)?;

@@ -52,7 +52,6 @@ impl Snapshot {
     }
 
     /// Returns the default keyspace's history.
-    #[doc(hidden)]
     pub fn versions(self: Arc<Snapshot>) -> Result<Versions, RestoreError> {
         let mut cursor = self.reader.bucket(b"key").map_err(damaged)?;
         Ok(Box::new(std::iter::from_fn(move || {

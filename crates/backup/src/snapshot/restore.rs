@@ -39,7 +39,6 @@ pub struct RestoreOptions {
 
 /// What a restore has put into the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestoreReport {
     pub cluster: ClusterId,
     /// The restored keyspaces, starting with the default keyspace. Their revisions are those

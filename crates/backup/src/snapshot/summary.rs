@@ -11,7 +11,6 @@ use quorate_kv::types::{GroupId, KeyspaceInfo};
 
 /// One keyspace of a backup or of a restored directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyspaceSummary {
     pub group: GroupId,
     /// Name, quota, limits and phase.

@@ -69,7 +69,6 @@ impl Connection {
     }
 
     /// Returns a connection that passes the body of each response through `wrap`.
-    #[doc(hidden)]
     pub fn map_bodies(
         self,
         wrap: impl Fn(Body) -> Body + Clone + Send + Sync + 'static,
@@ -212,7 +211,6 @@ fn is_overload(status: &Status) -> bool {
 
 /// Makes one of many concurrent calls. They retry at the same moments and can crowd each other out
 /// every time, so those that remain refused are repeated one at a time, by holding `turn`.
-#[doc(hidden)]
 pub async fn serially_if_refused<T, F>(
     turn: Arc<tokio::sync::Mutex<()>>,
     call: impl Fn() -> F,

@@ -33,7 +33,6 @@ const HASHED_BYTES_MAX: i64 = 16 << 20;
 pub(super) const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
 
 /// Calls a unary or server-streaming RPC through `Client::call`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! rpc {
     ($client:expr, $timeout:expr, $Service:ident . $method:ident($request:expr)) => {{

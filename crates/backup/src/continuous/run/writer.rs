@@ -123,8 +123,7 @@ impl Shared {
         }
     }
 
-    #[doc(hidden)]
-    pub async fn prune(&self) {
+    pub(super) async fn prune(&self) {
         let current = self.with(|inner, _| {
             let journal = inner.journal.as_ref()?;
             let pinned =
