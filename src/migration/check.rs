@@ -118,9 +118,7 @@ pub(crate) async fn check(
     }
 
     if has_all_keyspaces && link.source.protocol != Protocol::Native {
-        return Err(refuse(
-            "only a Quorate cluster of release 0.2 or later has keyspaces to follow",
-        ));
+        return Err(refuse("only a Quorate cluster has keyspaces to follow"));
     }
 
     let mut found = pb::MigrationCheckResponse {

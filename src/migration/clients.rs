@@ -230,8 +230,7 @@ pub(super) async fn sample(
     let request = KeyspaceProbeRequest { clients: true, ..link.source.request() };
     let found =
         rpc!(link.source.admin, link.source.timeout, KeyspacesClient.probe(request)).await?;
-    let old = || Stop::Failed("it runs release 0.2, which does not report its clients".into());
-    let idle = Some(Duration::from_millis(found.client_idle_ms.ok_or_else(old)?));
+    let idle = Some(Duration::from_millis(found.client_idle_ms()));
     Ok(ClientSample { at, idle, watches: found.watchers, keep_alives: Some(0), ..like.clone() })
 }
 

@@ -10,11 +10,10 @@ use super::{is_upgraded, unless_superseded};
 use crate::member::NodeHandle;
 use crate::member::following::{SourceState, Turns};
 use crate::member::logins::{Login, Proof};
-use crate::member::tokens::{LOCAL_MARK, LOCAL_MARK_V4, without_mark};
+use crate::member::tokens::{LOCAL_MARK, without_mark};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use futures_util::future::try_join_all;
 use http::HeaderValue;
-use quorate_engine::ClusterVersion;
 use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::KEYSPACE_HEADER;
@@ -49,12 +48,7 @@ const RECENT_USERS_MAX: usize = 32;
 /// reached the token's index.
 pub(crate) fn mark_as_local(node: &NodeHandle, token: String) -> String {
     let is_migrating = node.view().migration().is_some_and(|migration| !migration.is_over());
-    if !is_migrating || !is_upgraded(node) {
-        return token;
-    }
-
-    let is_mark_known = node.cluster_state().version >= ClusterVersion::V5;
-    token.replace('.', if is_mark_known { LOCAL_MARK } else { LOCAL_MARK_V4 })
+    if is_migrating { token.replace('.', LOCAL_MARK) } else { token }
 }
 
 /// Returns the claims of a JWT, without verifying it.

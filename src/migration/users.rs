@@ -3,7 +3,7 @@
 use super::forward::{Call, within, write};
 use super::refuse;
 use crate::member::NodeHandle;
-use crate::member::following::{Migrations, SourceState};
+use crate::member::following::Migrations;
 use crate::member::logins::Login;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
@@ -70,10 +70,7 @@ async fn check_access(
 
     // Such a login belongs to the source's default keyspace, whose users are others.
     if !access.keyspace.is_empty() {
-        let link = SourceState::of(node)?.link(node, migration).await;
-        if link.map_err(|_| ApiError::SourceUnavailable)?.keyspace.is_delegated() {
-            return Ok(());
-        }
+        return Ok(());
     }
 
     Err(refuse(format!(

@@ -187,7 +187,11 @@ fn one_token_works_on_both_sides() {
     assert_eq!([get(new, &local, "ann"), get(old, &local, "ann")], ["ok", "invalid auth token"]);
     // etcd 3.4 accepts a sign, and waits for any index that it can parse.
     assert!(local.split_once('.').unwrap().1.parse::<i64>().is_err(), "{local}");
-    assert_eq!(get(new, &local.replace('~', "+"), "ann"), "ok", "as release 0.4 marks it");
+    assert_eq!(
+        get(new, &local.replace('~', "+"), "ann"),
+        "ok",
+        "as 0.5 marks it at cluster version 4"
+    );
     ok(new, "--user=root:p migrate forward");
     let tokens = [log_in(old, "bob"), log_in(new, "bob")];
     let check = |member| {

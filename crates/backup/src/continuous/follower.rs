@@ -33,7 +33,7 @@ use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, Probe, Protocol
 use quorate_etcd_api::follower::users::UsersPoller;
 use quorate_etcd_api::follower::watch::Changes;
 use quorate_etcd_api::proto::mvccpb::{Event, KeyValue};
-use quorate_etcd_api::proto::quorate::{Keyspace, KeyspacePhase};
+use quorate_etcd_api::proto::quorate::Keyspace;
 use quorate_kv::types::GroupId;
 use quorate_raft::buggify;
 use quorate_raft::probes;
@@ -98,9 +98,7 @@ async fn attempt(
     let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
     let stored = stored.ok_or_else(|| Stop::Failed("the keyspace has been deleted".to_string()))?;
     let timeout = shared.options.request_timeout;
-    let Settings { name, phase, .. } = &stored.settings;
-    let is_serving = *phase == KeyspacePhase::Serving as i32;
-    let (source, mut head) = Source::open(client, timeout, id, name, is_serving).await?;
+    let (source, mut head) = Source::open(client, timeout, id, &stored.settings.name).await?;
     head.revision = source.confirm_revision(head.revision, stored.revision).await?;
     let position = Position { server_revision: head.revision, ..Position::default() };
     let follower = Follower {
@@ -299,12 +297,6 @@ impl Follower<'_> {
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
             let took = clock.now() - began;
-            if self.source.protocol == Protocol::Frozen
-                && probe.revision != self.get(|progress| progress.position.server_revision)
-            {
-                probes::probe("backup/frozen-keyspace-changed");
-                return Err(Stop::Compacted);
-            }
             let server_revision = self.update(|progress| {
                 let compared = progress.anchor.map(|_| progress.compact_revision);
                 progress.is_anchor_due |=
@@ -389,10 +381,6 @@ impl Follower<'_> {
             entries.push(Entry::Base(Box::new(new)));
             if self.source.protocol != Protocol::Native {
                 probe.users = Some(Users::new(users_version, &meta.users));
-            }
-            if self.source.protocol == Protocol::Frozen {
-                probe.leases =
-                    Some((0, meta.leases.iter().map(|(id, ttl)| (id.0, *ttl)).collect()));
             }
             stored_anchor = stored_anchor.filter(|_| progress.base.is_some());
             progress.base = Some(base);

@@ -234,8 +234,7 @@ impl Shared {
         let client = Arc::new(client);
         let settings = Settings { name: DEFAULT_KEYSPACE.to_string(), ..Settings::default() };
         let (_, probe) =
-            Source::open(&client, self.options.request_timeout, DEFAULT, &settings.name, true)
-                .await?;
+            Source::open(&client, self.options.request_timeout, DEFAULT, &settings.name).await?;
         let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
         if *has_diverged || known != Some(probe.cluster_id) {
             let journal = self.open_journal(probe.cluster_id, *has_diverged).await?;

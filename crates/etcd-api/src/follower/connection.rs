@@ -13,7 +13,7 @@ use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
 /// With this before the name in the keyspace header, an administrator of the default keyspace acts as
-/// the root user of a named one. Releases before 0.4 find no such keyspace.
+/// the root user of a named one.
 pub const AS_ROOT_OF: &str = "root@";
 
 /// Opens a follower's connections to a cluster. Errors are messages for the operator.
@@ -129,10 +129,6 @@ impl Client {
     pub fn as_root_of(&self, keyspace: &str) -> Option<Client> {
         let delegation = HeaderValue::try_from(format!("{AS_ROOT_OF}{keyspace}")).ok()?;
         Some(Client { delegation: Some(delegation), ..self.clone() })
-    }
-
-    pub fn is_delegated(&self) -> bool {
-        self.delegation.is_some()
     }
 
     /// Returns the current connection and its generation number, connecting first if there is none.

@@ -5,7 +5,6 @@
 //! disarm`. A follower sets both, and only then looks for those of others. So of two followers, at least
 //! one sees the other.
 
-use super::connection::refuses_login;
 use super::link::{Link, is};
 use super::source::{Protocol, rpc};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -17,7 +16,7 @@ use crate::proto::quorate::migration_client::MigrationClient;
 use quorate_kv::types::ApiError;
 use quorate_kv::types::migration::Migration;
 use quorate_raft::probes::probe;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// The TTL by which a claim is recognised: about a century.
 pub const CLAIM_SECONDS: i64 = 3_155_760_017;
@@ -46,8 +45,7 @@ pub fn is_own_claim(migration: &Migration, lease: i64) -> bool {
 
 /// Returns whether a named keyspace is closed to this follower's ordinary requests.
 fn is_closed(link: &Link, status: &Status) -> bool {
-    let lacks_user = !link.keyspace.is_delegated() && refuses_login(status.message());
-    !link.access.keyspace.is_empty() && (lacks_user || is(status, &ApiError::KeyspaceSuspended))
+    !link.access.keyspace.is_empty() && is(status, &ApiError::KeyspaceSuspended)
 }
 
 /// Parses an error of `Status`, such as `memberID:7 alarm:NOSPACE`.
@@ -60,16 +58,14 @@ fn parse_alarm(error: &str) -> Option<AlarmMember> {
 impl Link {
     async fn alarm(&self, request: etcd::AlarmRequest) -> Result<Vec<AlarmMember>, Status> {
         let timeout = self.source.timeout;
-        if !self.access.keyspace.is_empty() {
-            let (keyspace, cluster_id) = (self.access.keyspace.clone(), self.head.cluster_id);
-            let fence = pb::MigrationFenceRequest { keyspace, cluster_id, alarm: Some(request) };
-            match rpc!(self.source.admin, timeout, MigrationClient.fence(fence)).await {
-                // Release 0.2 needs a user of the keyspace for this.
-                Err(status) if status.code() == Code::Unimplemented => {}
-                response => return Ok(response?.alarms),
-            }
+        if self.access.keyspace.is_empty() {
+            let response = rpc!(self.keyspace, timeout, MaintenanceClient.alarm(request)).await?;
+            return Ok(response.alarms);
         }
-        Ok(rpc!(self.keyspace, timeout, MaintenanceClient.alarm(request)).await?.alarms)
+
+        let (keyspace, cluster_id) = (self.access.keyspace.clone(), self.head.cluster_id);
+        let fence = pb::MigrationFenceRequest { keyspace, cluster_id, alarm: Some(request) };
+        Ok(rpc!(self.source.admin, timeout, MigrationClient.fence(fence)).await?.alarms)
     }
 
     /// Returns the source's current alarms. That adds an entry to its log.
@@ -80,19 +76,13 @@ impl Link {
     /// Returns the alarms that the link's member knows of.
     pub async fn poll_alarms(&self) -> Result<Vec<AlarmMember>, Status> {
         let request = etcd::StatusRequest {};
-        if self.access.keyspace.is_empty() || self.keyspace.is_delegated() {
-            match rpc!(self.keyspace, self.source.timeout, MaintenanceClient.status(request)).await
-            {
-                Err(status) if is_closed(self, &status) => {}
-                status => {
-                    return Ok(status?
-                        .errors
-                        .iter()
-                        .filter_map(|error| parse_alarm(error))
-                        .collect());
-                }
+        match rpc!(self.keyspace, self.source.timeout, MaintenanceClient.status(request)).await {
+            Err(status) if is_closed(self, &status) => {}
+            status => {
+                return Ok(status?.errors.iter().filter_map(|error| parse_alarm(error)).collect());
             }
         }
+
         match self.alarms().await {
             Err(status) if is_closed(self, &status) => Ok(Vec::new()),
             alarms => alarms,

@@ -20,7 +20,7 @@ use quorate_raft::probes::probe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// The next endpoint is tried after this time, while the earlier ones may still answer.
 const STAGGER: Duration = Duration::from_millis(200);
@@ -218,7 +218,7 @@ impl Link {
             Login { dialer: dialer.clone(), access: access.clone(), clock: clock.clone(), timeout };
         let admin = Arc::new(Client::new(Arc::new(login), clock, endpoint.to_string()));
         let (mut source, mut head) =
-            Source::open(&admin, timeout, DEFAULT, DEFAULT_KEYSPACE, true).await?;
+            Source::open(&admin, timeout, DEFAULT, DEFAULT_KEYSPACE).await?;
         let mut keyspace = admin.clone();
         if !name.is_empty() {
             let id = match source.keyspace_id(name).await? {
@@ -228,16 +228,18 @@ impl Link {
                 }
                 None => return Err(Stop::Diverged(format!("its keyspace {name:?} was deleted"))),
             };
-            (source, head) = Source::open(&admin, timeout, id, name, true).await?;
+            (source, head) = Source::open(&admin, timeout, id, name).await?;
+
+            // Find out now whether the member serves the keyspace to this user. A suspended keyspace
+            // refuses the request, but can still be followed.
             let root = admin.as_root_of(name).ok_or(ApiError::BadKeyspaceName)?;
             let tried = rpc!(root, timeout, MaintenanceClient.status(etcd::StatusRequest {})).await;
-            keyspace = Arc::new(match tried {
-                Err(status) if status.code() == Code::NotFound => admin.for_keyspace(name),
-                Err(status) if !is(&status, &ApiError::KeyspaceSuspended) => {
-                    return Err(status.into());
-                }
-                _ => root,
-            });
+            if let Err(status) = tried
+                && !is(&status, &ApiError::KeyspaceSuspended)
+            {
+                return Err(status.into());
+            }
+            keyspace = Arc::new(root);
         }
         if source_id != 0 && head.cluster_id != source_id {
             probe("migration/other-cluster-id-refused");

@@ -49,13 +49,9 @@ pub use rpc;
 pub enum Protocol {
     /// Quorate's `Keyspaces.Probe` and `Keyspaces.Follow` RPCs.
     Native,
-    /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
-    /// `Keyspaces.Follow`.
+    /// etcd's API. It is also used for a Quorate server whose `Keyspaces` service is not available, as
+    /// on a connection that is restricted to a named keyspace.
     Etcd,
-    /// Takes snapshots only. This is for a suspended keyspace on a Quorate server that lacks
-    /// `Keyspaces.Probe`. Such a keyspace refuses reads but can be exported. It cannot change, so
-    /// one snapshot is a complete copy.
-    Frozen,
 }
 
 #[derive(Clone)]
@@ -149,8 +145,6 @@ pub fn is_compacted(status: &Status) -> bool {
 /// Returns whether `status` means that the server does not support keyspaces, or that the
 /// connection is restricted to a named keyspace.
 fn lacks_keyspaces(status: &Status) -> bool {
-    // The text of `ApiError::OnlyInDefaultKeyspace` varies between releases, but always has this
-    // suffix.
     status.code() == Code::Unimplemented
         || status.message().ends_with("ask in the default keyspace")
 }
@@ -163,7 +157,6 @@ impl Source {
         timeout: Duration,
         id: u64,
         name: &str,
-        is_serving: bool,
     ) -> Result<(Source, Probe), Status> {
         let (admin, client, name) = (admin.clone(), admin.clone(), name.to_string());
         let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
@@ -172,9 +165,7 @@ impl Source {
             probe => return Ok((source, probe?)),
         }
         probes::probe("backup/etcd-protocol-chosen");
-        if !is_serving {
-            source.protocol = Protocol::Frozen;
-        } else if id != DEFAULT {
+        if id != DEFAULT {
             source.client = Arc::new(source.admin.for_keyspace(&source.name));
         }
         let probe = source.probe(&Known::default()).await?;
@@ -222,7 +213,6 @@ impl Source {
         let probe = match self.protocol {
             Protocol::Native => self.probe_native(known).await?,
             Protocol::Etcd => self.probe_etcd(known).await?,
-            Protocol::Frozen => self.probe_frozen().await?,
         };
         if self.id != DEFAULT && probe.cluster_id != self.id {
             probes::probe("backup/recreated-keyspace-refused");
@@ -294,18 +284,6 @@ impl Source {
         }
         let header = self.range(ALL_KEYS, 0).await?.header.unwrap_or_default();
         Ok(Probe { cluster_id: header.cluster_id, revision: header.revision, ..probe })
-    }
-
-    async fn probe_frozen(&self) -> Result<Probe, Status> {
-        let request = pb::KeyspaceListRequest { name: self.name.clone() };
-        let listed = rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await?;
-        match listed.keyspaces.first() {
-            Some(it) if it.phase() == pb::KeyspacePhase::Serving => Err(Status::aborted("resumed")),
-            Some(it) if it.revision > 0 => {
-                Ok(Probe { cluster_id: it.cluster_id, revision: it.revision, ..Probe::default() })
-            }
-            _ => Err(ApiError::KeyspaceElsewhere.into()),
-        }
     }
 
     /// Returns the granted TTL, in seconds, of each lease in `ids` that still exists.
@@ -427,7 +405,6 @@ impl Source {
                         )
                     })
                 }
-                Protocol::Frozen => break,
             };
             match response {
                 Ok((hash, compact_revision, newest)) => {
@@ -621,15 +598,13 @@ mod tests {
     async fn a_stale_read_is_not_taken_for_a_restore() {
         let clock = tokio_backend::io(tokio::runtime::Handle::current()).clock;
         let client = Arc::new(Client::new(Arc::new(Paused::default()), clock, String::new()));
-        let (source, head) = Source::open(&client, SCAN_TIMEOUT, DEFAULT, "", true).await.unwrap();
+        let (source, head) = Source::open(&client, SCAN_TIMEOUT, DEFAULT, "").await.unwrap();
         assert_eq!(head.revision, 5);
         assert_eq!(source.confirm_revision(head.revision, 8).await.unwrap(), 9);
     }
 
     #[test]
-    fn recognizes_a_named_keyspace_connection_in_every_release() {
-        let released = "quorate: this is about the cluster's members: ask in the default keyspace";
-        assert!(lacks_keyspaces(&Status::permission_denied(released)));
+    fn recognizes_a_connection_to_a_named_keyspace() {
         assert!(lacks_keyspaces(&ApiError::OnlyInDefaultKeyspace.into()));
         assert!(!lacks_keyspaces(&ApiError::PermissionDenied.into()));
     }

@@ -76,11 +76,10 @@ impl Changes {
     }
 }
 
-#[derive(Default)]
 pub struct Watch {
     /// The stream and its connection, which is kept open even if the client reconnects to renew its
     /// token.
-    stream: Option<(Streaming<RawResponse>, Connection, oneshot::Sender<()>)>,
+    stream: (Streaming<RawResponse>, Connection, oneshot::Sender<()>),
     received: Vec<Changes>,
     /// Whether the last revision in `received` may continue in the next response.
     is_partial: bool,
@@ -95,9 +94,6 @@ pub struct Watch {
 impl Source {
     /// Opens a stream of all revisions from `start_revision` on.
     pub async fn watch(&self, start_revision: i64) -> Result<Watch, Status> {
-        if self.protocol == Protocol::Frozen {
-            return Ok(Watch::default());
-        }
         let is_lossy = self.protocol == Protocol::Etcd
             && matches!(etcd_release(&self.status().await?.version), Some((4, ..34) | (5, ..16)));
         let open = |connection: Connection| async move {
@@ -120,11 +116,13 @@ impl Source {
                 client::stream(grpc, "/etcdserverpb.Watch/Watch", Request::new(requests))
             };
             let mut watch = Watch {
-                stream: Some((opened.await?.into_inner(), connection, is_open)),
+                stream: (opened.await?.into_inner(), connection, is_open),
+                received: Vec::new(),
+                is_partial: false,
+                is_compacted: false,
                 lossy: is_lossy.then(|| self.clone()),
                 unchecked: Some(start_revision),
                 start_revision,
-                ..Watch::default()
             };
             watch.receive().await.map(|()| watch)
         };
@@ -153,7 +151,7 @@ impl Watch {
     }
 
     async fn receive(&mut self) -> Result<(), Status> {
-        let Some((stream, ..)) = &mut self.stream else { return std::future::pending().await };
+        let (stream, ..) = &mut self.stream;
         let limits = ["message length too large", "message larger than max"];
         let response = match stream.message().await {
             Ok(Some(response)) => response,
