@@ -23,8 +23,9 @@ use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::connection::refuses_login;
 use quorate_etcd_api::follower::fence::{CLAIM_SECONDS, is_fence, is_own_claim};
 use quorate_etcd_api::follower::link::Link;
+use quorate_etcd_api::follower::pacing::{self, DETAILS_INTERVAL, POLL_INTERVAL};
 use quorate_etcd_api::follower::revisions::{self, Destination, Position};
-use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, Probe, Protocol, Source, Users};
+use quorate_etcd_api::follower::source::{Known, Probe, Protocol, Source, Users};
 use quorate_etcd_api::follower::watch::Changes;
 use quorate_kv::mvcc::KeyspaceView;
 use quorate_kv::types::ApiError;
@@ -36,10 +37,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-// Each loop waits for its answer before its next interval, so a slow source is only asked less often.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum interval between reads of leases, users and the compact revision.
-const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 const ALARMS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the position of the source's Raft log is recorded, while it has new revisions.
 const POSITION_INTERVAL: Duration = Duration::from_secs(5);
@@ -135,7 +132,7 @@ async fn attempt(
 
     let mut link = connect(node, &migration).await?;
     link.source.timeout = TIMEOUT.max(node.request_timeout());
-    let position = Position { server_revision: link.head.revision, ..Position::default() };
+    let position = Position::new(link.head.revision);
     let driver = Driver {
         node,
         following,
@@ -364,7 +361,7 @@ impl Driver<'_> {
         let probe = self.source().probe(known).await?;
         self.check_revision(probe.revision, own).await?;
         let revision = probe.revision;
-        self.position(|position| position.server_revision = position.server_revision.max(revision));
+        self.position(|position| position.note_server_revision(revision));
         self.following.update(|report| report.source_revision = revision);
         let has_it =
             |view: &KeyspaceView| (!view.is_copying() && view.revision() >= revision).then_some(());
@@ -403,15 +400,9 @@ impl Driver<'_> {
         }
 
         let revision = probe.revision;
-        let listed = probe.leases_revision.unwrap_or(probe.revision);
-        let live = self.position(|position| {
-            if let Some((digest, leases)) = probe.leases {
-                details.leases_digest = digest;
-                position.leases = Arc::new(leases);
-            }
-            position.live_leases(listed)
-        });
-        details.due = node.now() + DETAILS_INTERVAL + PAUSE_PER_LEASE * live.len() as u32;
+        details.leases_digest = probe.leases_digest().unwrap_or(details.leases_digest);
+        let live = self.position(|position| position.refresh_leases(&mut probe));
+        details.due = node.now() + DETAILS_INTERVAL + pacing::leases_pause(live.len());
 
         let claims = live.iter().filter(|(_, ttl)| **ttl == CLAIM_SECONDS).map(|(id, _)| *id);
         let claims = Vec::from_iter(claims);

@@ -20,7 +20,8 @@ use quorate_etcd_api::convert;
 use quorate_etcd_api::follower::connection::{Connection, needs_new_token, refuses_login};
 use quorate_etcd_api::follower::fence::is_own_claim;
 use quorate_etcd_api::follower::link::{CONNECTION_CLOSED, Link, is};
-use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, rpc};
+use quorate_etcd_api::follower::pacing;
+use quorate_etcd_api::follower::source::{Known, rpc};
 use quorate_etcd_api::grpc::client::held_open;
 use quorate_etcd_api::proto::etcdserverpb as etcd;
 use quorate_etcd_api::proto::etcdserverpb::kv_client::KvClient;
@@ -560,7 +561,8 @@ pub(super) async fn keep_connected(node: &NodeHandle, following: &SourceState) {
                 if node.now() >= claims_due
                     && following.look_for_claims(node, &migration, &link).await.is_ok()
                 {
-                    claims_due = node.now() + PAUSE_PER_LEASE * node.view().lease_count() as u32;
+                    claims_due =
+                        node.now() + pacing::leases_pause(node.view().lease_count() as usize);
                 }
                 Ok(())
             };

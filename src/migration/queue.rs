@@ -3,9 +3,8 @@
 use crate::member::NodeHandle;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::source::is_delete;
+use quorate_etcd_api::follower::source::to_version;
 use quorate_etcd_api::follower::watch::Changes;
-use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::{Copying, Step, Ttls};
 use quorate_kv::types::{LeaseId, Revision};
@@ -41,19 +40,9 @@ pub(super) fn take_entry<E>(
 }
 
 fn versions_of(changes: Changes) -> impl Iterator<Item = Version> + Send {
-    let version = |(sub, event): (i64, Event)| {
-        let is_delete = is_delete(&event);
-        let kv = event.kv.unwrap_or_default();
-        Version {
-            revision: Revision::new(kv.mod_revision, sub),
-            create: kv.create_revision,
-            version: kv.version,
-            lease: LeaseId(kv.lease),
-            key: kv.key,
-            value: (!is_delete).then_some(kv.value),
-        }
-    };
-    (0..).zip(changes.into_events()).map(version)
+    let revision = changes.revision;
+    let events = (0..).zip(changes.into_events());
+    events.map(move |(sub, event)| to_version(event, Revision::new(revision, sub)))
 }
 
 struct Queued {

@@ -10,9 +10,10 @@ use crate::migration::{copy, is_upgraded};
 use quorate_engine::io::biased_select;
 use quorate_etcd_api::convert::event_to_proto;
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::continuity::{Comparison, compare, digest};
-use quorate_etcd_api::follower::revisions::{self, Destination as _};
+use quorate_etcd_api::follower::continuity::{self, Comparison, digest};
+use quorate_etcd_api::follower::revisions::Destination as _;
 use quorate_etcd_api::follower::source::{Known, Protocol, canonical};
+use quorate_etcd_api::follower::users::users_version;
 use quorate_etcd_api::follower::watch::Watch;
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_kv::mvcc::{FeedEnd, FeedLimits};
@@ -108,17 +109,17 @@ impl Driver<'_> {
         // source's detects a source that has been restored or replaced.
         let Some(last) = last else { return Ok((self.source().watch(revision + 1).await?, None)) };
         let mut watch = self.source().watch(revision).await?;
-        match compare(self.source(), &mut watch, revision..=revision, digest(&last)).await? {
-            Comparison::Same(newer) => revisions::record(self, newer).await?,
-            Comparison::Compacted => return Err(Stop::Compacted),
+        let expected = digest(&last);
+        match continuity::resume(self, &mut watch, revision..=revision, expected, || ()).await? {
+            Comparison::Same => Ok((watch, None)),
+            Comparison::Compacted => Err(Stop::Compacted),
             Comparison::Differs => {
                 probe("migration/last-revision-differs");
-                return Err(Stop::Diverged(format!(
+                Err(Stop::Diverged(format!(
                     "the source has been restored or replaced: it has other writes at revision {revision}"
-                )));
+                )))
             }
         }
-        Ok((watch, None))
     }
 
     /// Compacts as far as the source has. That frees space even in a keyspace that is too full to
@@ -183,7 +184,7 @@ impl Driver<'_> {
         // The users come before the first key, so that no client reads what it has no permission for.
         if is_first {
             let users = &meta.users;
-            let version = polled.unwrap_or(users.revision() << 1 | u64::from(users.is_enabled()));
+            let version = polled.unwrap_or(users_version(users.revision(), users.is_enabled()));
             self.propose(Step::Users { number: before.user_steps, version, rows: users.rows() })
                 .await?;
         }

@@ -3,10 +3,11 @@
 //! Password hashes come only in a snapshot, which can take minutes. So everything else is read through
 //! the API and stored at once, with the old hashes and the version `WITHOUT_PASSWORDS`.
 
-use super::{DETAILS_INTERVAL, Driver, state, unless_superseded};
+use super::{Driver, state, unless_superseded};
 use crate::migration::download::download;
 use quorate_etcd_api::convert::permission_from_proto;
 use quorate_etcd_api::follower::Stop;
+use quorate_etcd_api::follower::pacing::{self, DETAILS_INTERVAL};
 use quorate_etcd_api::follower::revisions::Destination as _;
 use quorate_etcd_api::follower::source::{Known, Protocol};
 use quorate_etcd_api::follower::users::{DIGEST_VERSION, Listing, UsersPoller};
@@ -89,8 +90,8 @@ impl Driver<'_> {
         }
         loop {
             let began = self.node.now();
-            let interval =
-                DETAILS_INTERVAL * self.copy_permissions().await?.entries.clamp(1, 60) as u32;
+            let entries = self.copy_permissions().await?.entries;
+            let interval = pacing::users_interval(entries).max(DETAILS_INTERVAL);
             self.sleep_unless(began + interval, |migration| migration.users_version.is_none())
                 .await;
         }

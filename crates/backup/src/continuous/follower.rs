@@ -27,9 +27,10 @@ use crate::snapshot::KeyspaceMeta;
 use quorate_engine::io::{Mono, biased_select, yield_now};
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::connection::Client;
+use quorate_etcd_api::follower::pacing::{self, DETAILS_INTERVAL, POLL_INTERVAL};
 use quorate_etcd_api::follower::revisions::{self, Destination, Position};
 use quorate_etcd_api::follower::snapshot::SnapshotFile;
-use quorate_etcd_api::follower::source::{Known, PAUSE_PER_LEASE, Probe, Protocol, Source};
+use quorate_etcd_api::follower::source::{Known, Probe, Protocol, Source};
 use quorate_etcd_api::follower::users::UsersPoller;
 use quorate_etcd_api::follower::watch::Changes;
 use quorate_etcd_api::proto::mvccpb::{Event, KeyValue};
@@ -43,18 +44,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-// Each loop waits for its answer before its next interval, so a slow cluster is only asked less often.
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between reads of leases and users. In clusters with many keyspaces, each keyspace's
-/// revision is also polled at this interval.
-const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
 /// After this many polls in a row that took longer than `TOLERANCE`, the cluster is reported as slow.
 const SLOW_POLLS_MAX: u32 = 3;
 /// If the cluster has at most this many keyspaces, the backup keeps a watch open on all of them. If
 /// it has more, the backup does not watch or wake idle named keyspaces, so that the servers can
-/// evict those keyspaces from memory.
+/// evict those keyspaces from memory. It then also polls the revisions only every `DETAILS_INTERVAL`.
 const ALWAYS_WATCHED_MAX: usize = 64;
 
 impl From<Error> for Stop {
@@ -83,7 +79,7 @@ pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
                 });
                 shared.sleep(RETRY_INTERVAL * failures.min(4)).await;
             }
-            Stop::Compacted => shared.sleep(PROBE_INTERVAL).await,
+            Stop::Compacted => shared.sleep(POLL_INTERVAL).await,
             stop => return stop,
         }
     }
@@ -100,7 +96,7 @@ async fn attempt(
     let timeout = shared.options.request_timeout;
     let (source, mut head) = Source::open(client, timeout, id, &stored.settings.name).await?;
     head.revision = source.confirm_revision(head.revision, stored.revision).await?;
-    let position = Position { server_revision: head.revision, ..Position::default() };
+    let position = Position::new(head.revision);
     let follower = Follower {
         shared,
         id,
@@ -213,9 +209,7 @@ impl Destination for Follower<'_> {
     }
 
     fn idle(&self) -> Option<impl Future<Output = ()> + Send> {
-        let is_behind =
-            |progress: &Progress| progress.position.server_revision > progress.position.revision;
-        self.may_go_idle().then(|| self.wait(is_behind))
+        self.may_go_idle().then(|| self.wait(|progress| progress.position.is_behind()))
     }
 }
 
@@ -288,11 +282,11 @@ impl Follower<'_> {
             if known.details {
                 details_due = began + DETAILS_INTERVAL;
                 if self.source.protocol == Protocol::Etcd {
-                    details_due = details_due + PAUSE_PER_LEASE * known.leases.len() as u32;
+                    details_due = details_due + pacing::leases_pause(known.leases.len());
                 }
                 if self.source.protocol == Protocol::Etcd && (is_last || began >= users_due) {
                     let entries = poller.poll(&self.source).await?;
-                    users_due = began + DETAILS_INTERVAL * entries.min(60) as u32;
+                    users_due = began + pacing::users_interval(entries);
                 }
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
@@ -301,16 +295,14 @@ impl Follower<'_> {
                 let compared = progress.anchor.map(|_| progress.compact_revision);
                 progress.is_anchor_due |=
                     probe.is_compacted && compared == Some(known.compact_revision);
-                progress.position.server_revision =
-                    progress.position.server_revision.max(probe.revision);
-                progress.position.server_revision
+                progress.position.note_server_revision(probe.revision)
             });
             self.wait(|progress| progress.position.revision >= server_revision).await;
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
                 known.applied_index = probe.applied_index;
                 known.users_version =
                     probe.users.as_ref().map_or(known.users_version, |users| users.version);
-                known.leases_digest = probe.leases.as_ref().map_or(known.leases_digest, |it| it.0);
+                known.leases_digest = probe.leases_digest().unwrap_or(known.leases_digest);
                 let results = ProbeResults { began, is_last, probe, catalogue, uploaded };
                 self.update(|progress| {
                     shared.journal(|journal, now| self.commit(results, progress, journal, now));
@@ -327,8 +319,7 @@ impl Follower<'_> {
                 self.report_slow_polls(took)?;
             }
 
-            let interval =
-                if self.has_many_keyspaces() { DETAILS_INTERVAL } else { PROBE_INTERVAL };
+            let interval = if self.has_many_keyspaces() { DETAILS_INTERVAL } else { POLL_INTERVAL };
             biased_select! {
                 () = finishing => {},
                 () = self.probe_now.notified() => {},
@@ -393,14 +384,10 @@ impl Follower<'_> {
         entries.extend(
             progress.anchor.filter(|anchor| Some(*anchor) != stored_anchor).map(Entry::Anchor),
         );
-        entries.extend(probe.users.filter(|users| *users != stored.users).map(Entry::Users));
-        let has_new_leases = !progress.position.new_leases.is_empty();
-        if let Some((_, leases)) = probe.leases.take() {
-            progress.position.leases = Arc::new(leases);
-            let listed = probe.leases_revision.unwrap_or(probe.revision);
-            entries.extend(lease_changes(progress, stored, listed));
-        } else if has_new_leases && probe.has_details {
-            entries.extend(lease_changes(progress, stored, probe.revision));
+        entries.extend(probe.users.take().filter(|users| *users != stored.users).map(Entry::Users));
+        if probe.leases.is_some() || probe.has_details && progress.position.has_new_leases() {
+            let live = progress.position.refresh_leases(&mut probe);
+            entries.extend(lease_changes(stored, live));
         }
         if !probe.members.is_empty() && probe.members != journal.state.members {
             entries.push(Entry::Members(Members { fingerprints: probe.members }));
@@ -504,9 +491,7 @@ impl Follower<'_> {
         let base = Base { sequence, revision: meta.revision, time_ms, chain };
         let name = Name::Base { keyspace: self.id, base }.object_name(&history);
         shared.location.upload_base(&name, &file).await?;
-        self.update(|progress| {
-            progress.position.server_revision = progress.position.server_revision.max(base.revision)
-        });
+        self.update(|progress| progress.position.note_server_revision(base.revision));
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
     }
 }
@@ -521,13 +506,14 @@ struct ProbeResults {
     uploaded: Option<Uploaded>,
 }
 
-/// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
-/// changed. See `Position::live_leases` for `listed`.
-fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
-    let mut current = progress.position.live_leases(listed);
+/// Returns the journal entry that turns the leases in `stored` into `live`, or `None` if they are equal.
+fn lease_changes(stored: &KeyspaceState, live: BTreeMap<i64, i64>) -> Option<Entry> {
     let ended: Vec<i64> =
-        stored.leases.keys().filter(|id| !current.contains_key(id)).copied().collect();
-    current.retain(|id, ttl| stored.leases.get(id) != Some(ttl));
-    (!ended.is_empty() || !current.is_empty())
-        .then_some(Entry::Leases(Leases { granted: current, ended }))
+        stored.leases.keys().filter(|id| !live.contains_key(id)).copied().collect();
+
+    let mut granted = live;
+    granted.retain(|id, ttl| stored.leases.get(id) != Some(ttl));
+
+    let has_changed = !ended.is_empty() || !granted.is_empty();
+    has_changed.then_some(Entry::Leases(Leases { granted, ended }))
 }

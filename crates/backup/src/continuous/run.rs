@@ -4,7 +4,7 @@
 mod writer;
 
 use super::follower::{RETRY_INTERVAL, follow};
-use super::format::{DEFAULT, Settings, State};
+use super::format::{DEFAULT, State};
 use super::history::{History, histories};
 use super::journal::Journal;
 use super::options::Backup;
@@ -232,9 +232,7 @@ impl Shared {
     async fn session(&self, endpoint: &str, has_diverged: &mut bool) -> Result<Infallible, Stop> {
         let client = Client::new(self.connector.clone(), self.clock.clone(), endpoint.to_string());
         let client = Arc::new(client);
-        let settings = Settings { name: DEFAULT_KEYSPACE.to_string(), ..Settings::default() };
-        let (_, probe) =
-            Source::open(&client, self.options.request_timeout, DEFAULT, &settings.name).await?;
+        let (_, probe) = Source::open_default(&client, self.options.request_timeout).await?;
         let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
         if *has_diverged || known != Some(probe.cluster_id) {
             let journal = self.open_journal(probe.cluster_id, *has_diverged).await?;

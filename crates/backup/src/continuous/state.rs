@@ -2,12 +2,12 @@
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, State};
 use quorate_etcd_api::follower::continuity;
-use quorate_etcd_api::follower::source::{is_delete, witness};
+use quorate_etcd_api::follower::source::{is_delete, to_version, witness};
 use quorate_etcd_api::proto::mvccpb::Event;
 use quorate_etcd_api::proto::quorate::{self as pb, KeyspacePhase};
 use quorate_kv::types::keyspace::Limits;
 use quorate_kv::types::load::Version;
-use quorate_kv::types::{KeyspaceInfo, LeaseId, Phase, Revision};
+use quorate_kv::types::{KeyspaceInfo, Phase, Revision};
 use std::ops::RangeInclusive;
 
 impl State {
@@ -115,16 +115,9 @@ impl Change {
     /// invalid.
     pub fn versions(&self) -> Option<Vec<Version>> {
         let version = |(sub, event): (usize, &Event)| {
-            let kv = event.kv.as_ref().filter(|kv| !kv.key.is_empty())?;
-            Some(Version {
-                revision: Revision::new(self.revision, sub as i64),
-                create: kv.create_revision,
-                version: kv.version,
-                lease: LeaseId(kv.lease),
-                key: kv.key.clone(),
-                value: (!is_delete(event)).then(|| kv.value.clone()),
-            })
-            .filter(Version::is_consistent)
+            let version = to_version(event.clone(), Revision::new(self.revision, sub as i64));
+            let is_valid = !version.key.is_empty() && version.is_consistent();
+            is_valid.then_some(version)
         };
         let versions: Option<Vec<_>> = self.events.iter().enumerate().map(version).collect();
         versions.filter(|versions| !versions.is_empty() && (1..1 << 62).contains(&self.revision))

@@ -1,9 +1,8 @@
 //! Checks that a source still has the revisions that a follower has stored, before it reads on.
 
 use super::Stop;
-use super::revisions::WATCH_IDLE_TIMEOUT;
-use super::source::Source;
-use super::watch::{Changes, Watch};
+use super::revisions::{Destination, WATCH_IDLE_TIMEOUT, record};
+use super::watch::Watch;
 use crate::proto::mvccpb::Event;
 use prost::Message;
 use quorate_engine::io::yield_now;
@@ -13,8 +12,7 @@ use std::borrow::Borrow;
 use std::ops::RangeInclusive;
 
 pub enum Comparison {
-    /// With the later revisions that the watch has already delivered.
-    Same(Vec<Changes>),
+    Same,
     Differs,
     Compacted,
 }
@@ -28,15 +26,21 @@ pub fn digest(events: impl IntoIterator<Item: Borrow<Event>>) -> u64 {
     u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes"))
 }
 
-/// Reads the `stored` revisions from a watch that begins with them. `expected` is the wrapping sum of
-/// their digests.
-pub async fn compare(
-    source: &Source,
+/// Reads the `stored` revisions from a watch that begins with them, and compares them with `expected`,
+/// the wrapping sum of their digests.
+///
+/// If they are the same, this calls `on_match`, and then passes the later revisions that have arrived
+/// with them to `to`. The watch then continues exactly where `to` ends.
+pub async fn resume(
+    to: &impl Destination,
     watch: &mut Watch,
     mut stored: RangeInclusive<i64>,
     expected: u64,
+    on_match: impl FnOnce(),
 ) -> Result<Comparison, Stop> {
-    let first = *stored.start();
+    let source = to.source();
+    let (first, last) = (*stored.start(), *stored.end());
+
     let mut found = 0_u64;
     let mut newer = Vec::new();
     while !stored.is_empty() {
@@ -59,9 +63,14 @@ pub async fn compare(
         }
         yield_now().await;
     }
+
     if found == expected {
-        return Ok(Comparison::Same(newer));
+        to.position(|position| position.revision = last);
+        on_match();
+        record(to, newer).await?;
+        return Ok(Comparison::Same);
     }
+
     // A compaction that has just reached the first revision may have removed its deletions.
     let is_compacted = source.is_compact_revision(first).await?;
     Ok(if is_compacted { Comparison::Compacted } else { Comparison::Differs })

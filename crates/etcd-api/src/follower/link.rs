@@ -3,7 +3,7 @@
 use crate::KEYSPACE_HEADER;
 use crate::follower::connection::{Client, Connection, Connector};
 use crate::follower::source::{Probe, Source, rpc};
-use crate::follower::{DEFAULT, Stop, describe};
+use crate::follower::{Stop, describe};
 use crate::grpc::headers;
 use crate::proto::etcdserverpb as etcd;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
@@ -14,7 +14,6 @@ use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, HeaderValue};
 use quorate_engine::io::{BoxFutureRef, Clock, until};
 use quorate_kv::types::ApiError;
-use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_kv::types::migration::{Access, Migration};
 use quorate_raft::probes::probe;
 use std::sync::Arc;
@@ -217,8 +216,7 @@ impl Link {
         let login =
             Login { dialer: dialer.clone(), access: access.clone(), clock: clock.clone(), timeout };
         let admin = Arc::new(Client::new(Arc::new(login), clock, endpoint.to_string()));
-        let (mut source, mut head) =
-            Source::open(&admin, timeout, DEFAULT, DEFAULT_KEYSPACE).await?;
+        let (mut source, mut head) = Source::open_default(&admin, timeout).await?;
         let mut keyspace = admin.clone();
         if !name.is_empty() {
             let id = match source.keyspace_id(name).await? {

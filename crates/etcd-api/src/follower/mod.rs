@@ -1,8 +1,20 @@
 //! Reads a keyspace of a running Quorate or etcd cluster through the public API. A continuous backup
 //! (`continuous`) and a migration (`migration`) differ only in where they store what is read.
 //!
-//! `connection` logs in, `source` has the RPCs, `revisions` turns a watch into an unbroken sequence of
-//! revisions with their leases, and `snapshot` verifies a download.
+//! Both take these steps, and begin again after a `Stop`:
+//!
+//! | step | module |
+//! |---|---|
+//! | Log in, and find out whether the server is Quorate or etcd. | `connection`, `source` |
+//! | Check that the source still has the stored revisions, and continue after them. | `continuity` |
+//! | If that is impossible, as at the start or after a compaction, download a snapshot. | `snapshot` |
+//! | Pass each later revision to the `Destination`, with the TTLs of its leases. | `watch`, `revisions` |
+//! | Meanwhile, poll the revision, the leases and the users. | `source`, `users`, `pacing` |
+//!
+//! Each caller has its own retry loop, because they react to a `Stop` differently. A backup tries one
+//! endpoint after another, and begins a new history if the source has diverged. A migration has clients
+//! that wait, so its attempts to connect overlap (`link`), and it stops if the source has diverged. Only
+//! a migration fences its source (`fence`).
 //!
 //! This module spawns no tasks and needs no particular runtime.
 
@@ -10,6 +22,7 @@ pub mod connection;
 pub mod continuity;
 pub mod fence;
 pub mod link;
+pub mod pacing;
 pub mod revisions;
 pub mod snapshot;
 pub mod source;

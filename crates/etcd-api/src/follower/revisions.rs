@@ -2,7 +2,7 @@
 //! use. Leases have no events, so their list has to be polled, and a short lease may never be in it.
 
 use super::Stop;
-use super::source::Source;
+use super::source::{Probe, Source};
 use super::watch::{Changes, Watch};
 use quorate_engine::io::{until, yield_now};
 use quorate_raft::probes;
@@ -22,23 +22,50 @@ pub struct Position {
     /// The newest revision that the destination has received.
     pub revision: i64,
     /// The newest revision that the server is known to have.
-    pub server_revision: i64,
+    server_revision: i64,
     /// TTL in seconds, by lease ID, from the last probe that listed the leases.
     pub leases: Arc<BTreeMap<i64, i64>>,
     /// Leases that appeared in watch events but were missing when the server last listed its
     /// leases. Maps each lease ID to (TTL in seconds, revision of the last event with that lease).
-    pub new_leases: BTreeMap<i64, (i64, i64)>,
+    new_leases: BTreeMap<i64, (i64, i64)>,
 }
 
 impl Position {
+    /// Returns the position of a follower that has just connected to a server at `server_revision`.
+    pub fn new(server_revision: i64) -> Position {
+        Position { server_revision, ..Position::default() }
+    }
+
+    /// Records that the server has `revision`. Returns the newest revision that it is known to have.
+    pub fn note_server_revision(&mut self, revision: i64) -> i64 {
+        self.server_revision = self.server_revision.max(revision);
+        self.server_revision
+    }
+
+    /// Returns whether the server is known to have a revision that the destination lacks.
+    pub fn is_behind(&self) -> bool {
+        self.revision < self.server_revision
+    }
+
+    /// Returns whether an event has used a lease that the server had not listed.
+    pub fn has_new_leases(&self) -> bool {
+        !self.new_leases.is_empty()
+    }
+
     pub fn ttl(&self, lease: i64) -> Option<i64> {
         self.leases.get(&lease).or(self.new_leases.get(&lease).map(|granted| &granted.0)).copied()
     }
 
-    /// Returns the live leases with their TTLs. `listed` is the revision at which the server last
-    /// listed its leases. A lease counts as live if it was in that list, or appears in a later event.
-    pub fn live_leases(&mut self, listed: i64) -> BTreeMap<i64, i64> {
+    /// Takes the list of leases out of `probe`, unless it is unchanged, and returns the live leases with
+    /// their TTLs. A lease counts as live if it is in the list, or appears in an event after the listing.
+    pub fn refresh_leases(&mut self, probe: &mut Probe) -> BTreeMap<i64, i64> {
+        if let Some((_, leases)) = probe.leases.take() {
+            self.leases = Arc::new(leases);
+        }
+
+        let listed = probe.leases_revision.unwrap_or(probe.revision);
         self.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
+
         let mut live = BTreeMap::clone(&self.leases);
         for (id, (ttl, _)) in &self.new_leases {
             live.entry(*id).or_insert(*ttl);
@@ -135,4 +162,25 @@ pub async fn record(to: &impl Destination, batch: Vec<Changes>) -> Result<(), St
         to.accept(changes, new_leases);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_that_the_list_lacks_is_live_only_if_a_later_event_has_used_it() {
+        let mut position = Position::new(9);
+        position.new_leases = BTreeMap::from([(1, (10, 5)), (2, (20, 6))]);
+
+        // etcd lists its leases between two reads of its revision, and the earlier one counts.
+        let leases = Some((0, BTreeMap::from([(3, 30)])));
+        let mut probe = Probe { revision: 7, leases, leases_revision: Some(5), ..Probe::default() };
+        assert_eq!(position.refresh_leases(&mut probe), BTreeMap::from([(2, 20), (3, 30)]));
+
+        // Quorate omits a list that is unchanged.
+        let mut probe = Probe { revision: 7, ..Probe::default() };
+        assert_eq!(position.refresh_leases(&mut probe), BTreeMap::from([(3, 30)]));
+        assert!(!position.has_new_leases());
+    }
 }

@@ -12,8 +12,10 @@ use crate::proto::quorate::keyspaces_client::KeyspacesClient;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_kv::auth::AuthState;
-use quorate_kv::types::ApiError;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::LogPosition;
+use quorate_kv::types::{ApiError, LeaseId, Revision};
 use quorate_raft::buggify;
 use quorate_raft::probes;
 use std::collections::BTreeMap;
@@ -26,8 +28,6 @@ use tonic::{Code, Status, Streaming};
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// etcd's API needs one call for each lease, user or role. This many run at once.
 pub const CALLS_MAX: usize = 64;
-/// etcd sorts all its leases to list them, so each lease delays the next listing by this much.
-pub const PAUSE_PER_LEASE: Duration = Duration::from_micros(100);
 /// The largest store of which etcd is asked for a hash while it accepts writes.
 const HASHED_BYTES_MAX: i64 = 16 << 20;
 pub(super) const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
@@ -107,6 +107,13 @@ pub struct Probe {
     pub leases_revision: Option<i64>,
 }
 
+impl Probe {
+    /// Returns the digest of the source's leases, if this probe has listed them.
+    pub fn leases_digest(&self) -> Option<u64> {
+        self.leases.as_ref().map(|(digest, _)| *digest)
+    }
+}
+
 /// A keyspace's users and roles. A continuous backup stores this message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Users {
@@ -120,6 +127,21 @@ pub struct Users {
 
 pub fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32
+}
+
+/// Converts a watch event to the key version that it has written at `revision`.
+pub fn to_version(event: Event, revision: Revision) -> Version {
+    let is_delete = is_delete(&event);
+    let kv = event.kv.unwrap_or_default();
+
+    Version {
+        revision,
+        create: kv.create_revision,
+        version: kv.version,
+        lease: LeaseId(kv.lease),
+        key: kv.key,
+        value: (!is_delete).then_some(kv.value),
+    }
 }
 
 /// Returns a copy of `put` with the value replaced by its CRC-32, for `Source::contradicts`. The
@@ -170,6 +192,14 @@ impl Source {
         }
         let probe = source.probe(&Known::default()).await?;
         Ok((source, probe))
+    }
+
+    /// Like `open`, for the keyspace that `admin` is connected to.
+    pub async fn open_default(
+        admin: &Arc<Client>,
+        timeout: Duration,
+    ) -> Result<(Source, Probe), Status> {
+        Source::open(admin, timeout, DEFAULT, DEFAULT_KEYSPACE).await
     }
 
     /// Lists the named keyspaces, except those that are still being loaded. Returns `None` if

@@ -14,6 +14,11 @@ use tonic::{Code, Status};
 /// Set in the version of the users of etcd 3.4, whose passwords can change unnoticed.
 pub const DIGEST_VERSION: u64 = 1 << 63;
 
+/// Returns the version of the users of a server that reports its auth revision.
+pub fn users_version(auth_revision: u64, is_enabled: bool) -> u64 {
+    auth_revision << 1 | u64::from(is_enabled)
+}
+
 /// All users and roles. They are read one by one, so a concurrent change may show in part.
 pub struct Listing {
     pub users: Vec<(String, etcd::AuthUserGetResponse)>,
@@ -110,9 +115,8 @@ impl UsersPoller {
                 Err(status) if status.code() == Code::Unimplemented => {
                     self.digest(source.list_users().await?)
                 }
-                status => status.map(|response| {
-                    (response.auth_revision << 1 | u64::from(response.enabled), 1)
-                })?,
+                status => status
+                    .map(|response| (users_version(response.auth_revision, response.enabled), 1))?,
             };
         let after = source.status().await?.raft_index;
         self.index = (after == before || after == before + entries).then_some(after);

@@ -1,11 +1,11 @@
 //! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
 //! a stored HashKV result that the next connection uses for this check.
 
-use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL};
+use super::Follower;
 use crate::continuous::format::{Anchor, DEFAULT, KeyspaceState};
 use quorate_etcd_api::follower::Stop;
-use quorate_etcd_api::follower::continuity::{Comparison, compare};
-use quorate_etcd_api::follower::revisions;
+use quorate_etcd_api::follower::continuity::{self, Comparison};
+use quorate_etcd_api::follower::pacing::{DETAILS_INTERVAL, POLL_INTERVAL};
 use quorate_etcd_api::follower::source::{Known, Probe, Protocol};
 use quorate_etcd_api::follower::watch::Watch;
 use quorate_kv::types::migration::LogPosition;
@@ -106,33 +106,34 @@ impl Follower<'_> {
             }
             None => return Ok(None),
         }
+
+        let continue_chain = || {
+            probes::probe("backup/chain-resumed");
+            self.liveness(|liveness| liveness.is_unmatched = false);
+            self.update(|progress| {
+                progress.chain = base.chain;
+                progress.digest = stored.digest;
+                progress.base = Some(base);
+                progress.anchor = Some(anchor);
+                progress.compact_revision = anchor.compact_revision;
+                progress.base_users_version = stored.users.version;
+                progress.position.leases = Arc::new(stored.leases.clone());
+            });
+        };
+
         let since_anchor = anchor.revision + 1..=stored.revision;
         let digest = stored.digest.wrapping_sub(anchor.digest);
-        let newer = match compare(&self.source, &mut watch, since_anchor, digest).await? {
-            Comparison::Same(newer) => newer,
-            Comparison::Compacted => return Ok(None),
+        match continuity::resume(self, &mut watch, since_anchor, digest, continue_chain).await? {
+            Comparison::Same => Ok(Some(watch)),
+            Comparison::Compacted => Ok(None),
             Comparison::Differs => {
                 probes::probe("backup/writes-differ");
-                return Err(self.diverged(
+                Err(self.diverged(
                     "the cluster and the backup have different writes at the same revisions",
                     stored,
-                ));
+                ))
             }
-        };
-        probes::probe("backup/chain-resumed");
-        self.liveness(|liveness| liveness.is_unmatched = false);
-        self.update(|progress| {
-            progress.chain = base.chain;
-            progress.position.revision = stored.revision;
-            progress.digest = stored.digest;
-            progress.base = Some(base);
-            progress.anchor = Some(anchor);
-            progress.compact_revision = anchor.compact_revision;
-            progress.base_users_version = stored.users.version;
-            progress.position.leases = Arc::new(stored.leases.clone());
-        });
-        revisions::record(self, newer).await?;
-        Ok(Some(watch))
+        }
     }
 
     /// Starts a new chain (an unbroken sequence of base snapshots and changes) after
@@ -216,7 +217,7 @@ impl Follower<'_> {
                         > if is_unusable { 0 } else { age_max }
                 };
                 let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
-                is_due && progress.position.revision >= progress.position.server_revision
+                is_due && !progress.position.is_behind()
             })
             .await;
             let permit = self.shared.hash_permits.acquire().await;
@@ -264,7 +265,7 @@ impl Follower<'_> {
             self.probe_now.notify_one();
             // HashKV reads the whole keyspace. To limit the load on the server, extend the pause
             // before the next request by 20 times the duration of this one.
-            let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
+            let pause = if hash.is_some() { POLL_INTERVAL } else { DETAILS_INTERVAL * 4 };
             let throttle =
                 if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };
             self.shared.sleep(pause + throttle).await;
