@@ -282,13 +282,16 @@ pub fn restore_for(
         probe("restore/non-member-refused");
         return Err(RestoreError::NotAMember { node: config.node });
     }
+
     let wal_path = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member/wal"));
     let claimed = Destination::claim(disk.clone(), &config.data_dir, wal_path.clone());
     let destination = claimed.map_err(|refusal| match refusal {
         Refusal::Exists(path) => RestoreError::Exists { path },
         Refusal::Storage(error) => error.into(),
     })?;
+
     let built = build(version, disk, source, config, &destination.store_path, &wal_path);
+
     // If `build` failed and the source is also damaged, report the damage, because it is the likely
     // cause.
     let revisions = destination.finish(source.confirm().and(built))?;
@@ -311,10 +314,13 @@ fn build(
     while store.is_raising_format() {
         store.begin_empty_checkpoint().run()?;
     }
+
     let initial = (BOOT_INDEX, BOOT_TERM);
     let mut keyspaces = source.fill(&store)?;
-    let (listed, replicas) = (source.listed()?, source.replicas()?);
-    let revisions: Vec<_> = keyspaces.iter().map(|it| (it.group(), it.revision())).collect();
+    let listed = source.listed()?;
+    let replicas = source.replicas()?;
+    let revisions: Vec<_> =
+        keyspaces.iter().map(|keyspace| (keyspace.group(), keyspace.revision())).collect();
     for keyspace in &mut keyspaces {
         keyspace.rebase(initial.0, initial.1)?;
         let info = listed.get(&keyspace.group());
@@ -329,9 +335,11 @@ fn build(
     let members = config.members.clone();
     init_store_at(first_version, &store, &mut keyspaces, initial, members, &listed, &replicas)?;
     drop((keyspaces, store));
+
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), wal_path, identity, config.wal)?;
     init_wal(&mut wal, revisions.iter().map(|(group, _)| *group), initial)?;
+
     // Only the current term is raised. The logs start alike, so members may differ in this term.
     let term = (source.term()?.0.min(SOURCE_TERM_MAX) + TERM_MARGIN).next_multiple_of(TERM_MARGIN);
     let hard = hard_state_at((BOOT_INDEX, Term(term)));

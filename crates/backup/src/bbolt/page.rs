@@ -39,6 +39,7 @@ impl PageHeader {
         out[12..].copy_from_slice(&self.overflow.to_le_bytes());
         out
     }
+
     pub fn decode(bytes: &[u8; PAGE_HEADER_BYTES]) -> PageHeader {
         PageHeader {
             id: u64_at(bytes, 0),
@@ -71,10 +72,12 @@ impl Meta {
         out[32..40].copy_from_slice(&self.free_list.to_le_bytes());
         out[40..48].copy_from_slice(&self.pages.to_le_bytes());
         out[48..56].copy_from_slice(&self.txid.to_le_bytes());
+
         let sum = fnv1a(&out[..META_SUMMED_BYTES]);
         out[META_SUMMED_BYTES..].copy_from_slice(&sum.to_le_bytes());
         out
     }
+
     /// Decodes a meta page. Returns `None` if its magic, version or checksum is wrong.
     pub fn decode(bytes: &[u8; META_BYTES]) -> Option<Meta> {
         let is_valid = u32_at(bytes, 0) == MAGIC
@@ -82,6 +85,7 @@ impl Meta {
             && u64_at(bytes, META_SUMMED_BYTES) == fnv1a(&bytes[..META_SUMMED_BYTES]);
         is_valid.then(|| Meta::unchecked(bytes))
     }
+
     /// Decodes the fields of a meta page without validating it.
     pub fn unchecked(bytes: &[u8]) -> Meta {
         Meta {

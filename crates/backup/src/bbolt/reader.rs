@@ -38,19 +38,24 @@ impl Reader {
     /// Opens the first `len` bytes of `file`. Fails with `StorageError::Corrupt` unless they are a
     /// complete bbolt file.
     pub fn open(file: Arc<dyn File>, len: u64) -> Result<Reader, StorageError> {
-        let mut newest: Option<Meta> = None;
         // The second meta page's offset is the page size, which is unknown if the first meta page
         // is corrupt. So try every supported size.
         let sizes = std::iter::successors(Some(PAGE_BYTES_MIN), |size| Some(size * 2));
+        let mut newest: Option<Meta> = None;
         for at in [0].into_iter().chain(sizes.take_while(|size| *size <= PAGE_BYTES_MAX)) {
             let mut bytes = [0; META_BYTES];
             let read = file.read_at(&mut bytes, (at + PAGE_HEADER_BYTES) as u64)?;
-            let Some(meta) = Meta::decode(&bytes).filter(|_| read == META_BYTES) else { continue };
+            if read < META_BYTES {
+                continue;
+            }
+
+            let Some(meta) = Meta::decode(&bytes) else { continue };
             let is_in_place = at == 0 || at == meta.page_bytes as usize;
             if is_in_place && newest.is_none_or(|newest| meta.txid > newest.txid) {
                 newest = Some(meta);
             }
         }
+
         let corrupt = |offset, expected: &str, found: String| {
             StorageError::corrupt(file.path(), offset, expected, found)
         };
@@ -62,6 +67,7 @@ impl Reader {
         {
             return Err(corrupt(0, "a valid page size", page_bytes.to_string()));
         }
+
         match meta.pages.checked_mul(page_bytes as u64) {
             Some(all) if all <= len => Ok(Reader { file, page_bytes, meta, root: Arc::default() }),
             _ => {
@@ -85,6 +91,7 @@ impl Reader {
         if let Some(entries) = self.root.get() {
             return Ok(entries);
         }
+
         let mut cursor = Cursor::new(self.clone(), self.meta.root)?;
         let mut entries = Vec::new();
         while let Some(entry) = cursor.next_flagged()? {
@@ -108,10 +115,13 @@ impl Reader {
         if flags & IS_BUCKET == 0 || value.len() < BUCKET_BYTES {
             return Err(self.corrupt(self.meta.root, "a bucket", "a value that is not a bucket"));
         }
+
         let root = u64_at(value, 0);
         if root != 0 {
             return Cursor::new(self.clone(), root);
         }
+
+        // A small bucket has no page of its own: its leaf follows inline.
         let page = self.parse(0, value.slice(BUCKET_BYTES..))?;
         if !page.is_leaf {
             return Err(self.corrupt(self.meta.root, "an inline leaf page", "a branch page"));
@@ -127,6 +137,7 @@ impl Reader {
             if page.is_leaf {
                 break;
             }
+
             let child = page.child(page.next);
             page.next = page.count;
             cursor.descend(child)?;
@@ -139,6 +150,7 @@ impl Reader {
             let expected = format!("a page ID below {}", self.meta.pages);
             return Err(self.corrupt(self.meta.root, &expected, format!("page {id}")));
         }
+
         let offset = id * self.page_bytes as u64;
         let mut bytes = vec![0; self.page_bytes];
         self.file.read_exact_at(&mut bytes, offset)?;
@@ -147,6 +159,7 @@ impl Reader {
         if header.id != id {
             return Err(self.corrupt(id, &format!("page {id}"), format!("page {}", header.id)));
         }
+
         let end = id + 1 + u64::from(header.overflow);
         if end > self.meta.pages {
             return Err(self.corrupt(
@@ -160,6 +173,7 @@ impl Reader {
             let (first, rest) = bytes.split_at_mut(self.page_bytes);
             self.file.read_exact_at(rest, offset + first.len() as u64)?;
         }
+
         self.parse(id, bytes.into())
     }
 
@@ -167,6 +181,7 @@ impl Reader {
         let Some(header) = bytes.first_chunk().map(PageHeader::decode) else {
             return Err(self.corrupt(id, "a page header", "truncated data"));
         };
+
         let is_leaf = header.flags == LEAF;
         let count = usize::from(header.count);
         if !is_leaf && header.flags != BRANCH {
@@ -176,6 +191,7 @@ impl Reader {
         if PAGE_HEADER_BYTES + count * ELEMENT_BYTES > bytes.len() {
             return Err(self.corrupt(id, "space for the page's elements", "the end of the page"));
         }
+
         Ok(Page { id, end: id + 1 + u64::from(header.overflow), bytes, is_leaf, count, next: 0 })
     }
 }
@@ -202,10 +218,12 @@ impl Page {
         let start = at.checked_add(number(4))?;
         let middle = start.checked_add(number(8))?;
         let end = middle.checked_add(number(12))?;
+
         let slice = |range| self.bytes.slice(range);
         let flags = u32_at(&self.bytes, at);
         (end <= self.bytes.len()).then(|| (slice(start..middle), slice(middle..end), flags))
     }
+
     fn child(&self, nth: usize) -> u64 {
         u64_at(&self.bytes, PAGE_HEADER_BYTES + nth * ELEMENT_BYTES + 8)
     }
@@ -244,6 +262,7 @@ impl Cursor {
                 self.path.pop();
                 continue;
             }
+
             let nth = page.next;
             page.next += 1;
             if !page.is_leaf {
@@ -251,6 +270,7 @@ impl Cursor {
                 self.descend(child)?;
                 continue;
             }
+
             let id = page.id;
             let Some(entry) = page.entry(nth) else {
                 return Err(self.reader.corrupt(
@@ -259,6 +279,7 @@ impl Cursor {
                     "an entry outside the page",
                 ));
             };
+
             let is_first = self.last.is_none();
             let last = self.last.get_or_insert_default();
             if !is_first && last[..] >= entry.0[..] {
@@ -279,6 +300,7 @@ impl Cursor {
         if self.path.iter().any(|above| (above.id..above.end).contains(&id)) {
             return Err(self.reader.corrupt(id, "a child page", "a reference to an ancestor page"));
         }
+
         let page = self.reader.page(id)?;
         if self.path.iter().any(|above| (page.id..page.end).contains(&above.id)) {
             return Err(self.reader.corrupt(
@@ -290,6 +312,7 @@ impl Cursor {
         if page.count == 0 {
             return Err(self.reader.corrupt(id, "a page with elements", "an empty page"));
         }
+
         self.path.push(page);
         Ok(())
     }
@@ -300,16 +323,19 @@ impl Cursor {
 /// because otherwise no mutation would get past it.
 #[cfg(any(test, feature = "inside"))]
 pub fn fuzz_read(data: &[u8]) -> bool {
+    use quorate_engine::io::{Disk, MemDisk, OpenMode};
+
     let mut bytes = data.to_vec();
     if let Some(meta) = bytes.get_mut(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + META_BYTES) {
         let sound = Meta::unchecked(meta).encode();
         meta.copy_from_slice(&sound);
     }
-    use quorate_engine::io::{Disk, MemDisk, OpenMode};
+
     let path = std::path::Path::new("/db");
     let disk = MemDisk::new(1);
     let file = disk.open(path, OpenMode::CreateNew).expect("a new name");
     file.write_at(&[&bytes], 0).expect("the disk has space");
+
     let read = || -> Result<(), StorageError> {
         let reader = Reader::open(file, bytes.len() as u64)?;
         for name in reader.buckets()? {

@@ -76,12 +76,14 @@ impl Open {
     fn bytes_with(&self, more: usize) -> usize {
         PAGE_HEADER_BYTES + (self.elements.len() + 1) * ELEMENT_BYTES + self.data_bytes + more
     }
+
     /// Empties the page but keeps its allocations.
     fn clear(&mut self) {
         self.elements.clear();
         self.data.clear();
         self.data_bytes = 0;
     }
+
     fn first_key(&self) -> Vec<u8> {
         let first = self.elements.first();
         first.map_or(Vec::new(), |first| self.data[..first.key_bytes].to_vec())
@@ -113,6 +115,7 @@ impl Writer {
             };
             writer.page(PageHeader { id, flags: META, count: 0, overflow: 0 }, &meta.encode());
         }
+
         let free = PageHeader { id: FREE_LIST_PAGE, flags: FREE_LIST, count: 0, overflow: 0 };
         writer.page(free, &[]);
         writer
@@ -143,6 +146,7 @@ impl Writer {
             let (first, id) = self.close(0);
             self.add_child(1, first, id);
         }
+
         let is_written = self.layout.is_some();
         let leaf = &mut self.levels[0];
         if is_written || leaf.elements.is_empty() {
@@ -154,6 +158,7 @@ impl Writer {
             let end = leaf.data_bytes + key_bytes + value_bytes;
             assert!(leaf.data.len() == end, "put_value did not append value_bytes bytes");
         }
+
         leaf.elements.push(Element {
             flags,
             at: leaf.data_bytes,
@@ -168,14 +173,16 @@ impl Writer {
         if level == self.levels.len() {
             self.levels.push(Open::default());
         }
-        let branch = &mut self.levels[level];
+
         // If the branch page is full, start a new one. bbolt requires at least two children per
         // branch, and no further child may come after `child`. So move the full page's last child
         // to the new page too.
+        let branch = &mut self.levels[level];
         if branch.bytes_with(key.len()) > PAGE_BYTES && branch.elements.len() > 2 {
             let last = branch.elements.pop().expect("there are three");
             let last_key = branch.data.split_off(last.at);
             branch.data_bytes = branch.data.len();
+
             let (first, id) = self.close(level);
             self.add_child(level + 1, first, id);
             self.push_child(level, &last_key, last.child);
@@ -199,6 +206,7 @@ impl Writer {
         let pages = used.div_ceil(PAGE_BYTES);
         let id = self.next;
         self.next += pages as u64;
+
         if self.layout.is_some() {
             let header = PageHeader {
                 id,
@@ -208,6 +216,7 @@ impl Writer {
                 overflow: u32::try_from(pages - 1).expect("a page's overflow count fits in a u32"),
             };
             self.out.put_slice(&header.encode());
+
             for (nth, element) in full.elements.iter().enumerate() {
                 let to_data = (full.elements.len() - nth) * ELEMENT_BYTES;
                 let position = (to_data + element.at) as u32;
@@ -222,9 +231,11 @@ impl Writer {
                     self.out.put_u64_le(element.child);
                 }
             }
+
             self.out.put_slice(&full.data);
             self.out.put_bytes(0, pages * PAGE_BYTES - used);
         }
+
         let first = full.first_key();
         full.clear();
         (first, id)
@@ -272,6 +283,7 @@ impl Writer {
             bucket[..8].copy_from_slice(&root.to_le_bytes());
             self.put_flagged(&name, BUCKET_BYTES, |out| out.extend(bucket), IS_BUCKET);
         }
+
         let root = self.close_tree();
         let layout = Layout { root, pages: self.next };
         let promised = self.layout.unwrap_or(layout);

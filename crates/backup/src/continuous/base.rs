@@ -74,6 +74,7 @@ impl Location {
                 Err(error) => Some(Err(error.to_string())),
             }
         });
+
         let written = self.store.put(name, &mut chunks).await;
         written.map_err(|why| Error::Store(format!("cannot write {name}: {why}")))
     }
@@ -87,6 +88,7 @@ impl Location {
             probe("backup/base-checksum-refused");
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
+
         let revisions = open(&scratch).and_then(|snapshot| {
             // The revision in the file name must match one of two values. Backup format 2 names the
             // file after the keyspace's revision. Format 1 used the revision of the newest key

@@ -66,10 +66,13 @@ pub async fn follow(shared: &Shared, client: &Arc<Client>, id: u64) -> Stop {
     let mut resumes = true;
     loop {
         let Err(stop) = attempt(shared, client, id, resumes).await;
+
+        // After a compaction, the next attempt must begin a new chain.
         resumes = !matches!(stop, Stop::Compacted);
         if !resumes {
             probes::probe("backup/next-revision-compacted");
         }
+
         match stop {
             Stop::Failed(problem) if id != DEFAULT => {
                 probes::probe("backup/keyspace-retried");
@@ -93,9 +96,11 @@ async fn attempt(
 ) -> Result<Infallible, Stop> {
     let stored = shared.journal(|journal, _| journal.state.keyspaces.get(&id).cloned());
     let stored = stored.ok_or_else(|| Stop::Failed("the keyspace has been deleted".to_string()))?;
+
     let timeout = shared.options.request_timeout;
     let (source, mut head) = Source::open(client, timeout, id, &stored.settings.name).await?;
     head.revision = source.confirm_revision(head.revision, stored.revision).await?;
+
     let position = Position::new(head.revision);
     let follower = Follower {
         shared,
@@ -106,18 +111,17 @@ async fn attempt(
         changed: Notify::new(),
         probe_now: Notify::new(),
     };
+
     follower.check_identity(&head)?;
     if head.revision < stored.revision {
         probes::probe("backup/cluster-behind-backup");
-        return Err(follower.diverged(
-            &format!(
-                "the keyspace is at revision {} in the cluster, but at a later revision in the \
-                 backup",
-                head.revision
-            ),
-            &stored,
-        ));
+        let evidence = format!(
+            "the keyspace is at revision {} in the cluster, but at a later revision in the backup",
+            head.revision
+        );
+        return Err(follower.diverged(&evidence, &stored));
     }
+
     let permit = shared.hash_permits.acquire().await;
     follower.check_not_skipped(&stored, head.revision).await?;
     let resumed = if resumes { follower.resume(&stored).await? } else { None };
@@ -127,6 +131,7 @@ async fn attempt(
     };
     drop(permit);
     follower.liveness(|liveness| liveness.is_verifying = false);
+
     biased_select! {
         stop = revisions::read(&follower, watch) => stop,
         stop = follower.probe() => stop,
@@ -195,7 +200,9 @@ impl Destination for Follower<'_> {
     }
 
     fn accept(&self, changes: Changes, leases: BTreeMap<i64, i64>) {
-        let (revision, events) = (changes.revision, changes.into_events().collect());
+        let revision = changes.revision;
+        let events = changes.into_events().collect();
+
         self.update(|progress| {
             let change = Change { chain: progress.chain, revision, events, leases };
             progress.digest = progress.digest.wrapping_add(change.digest());
@@ -250,21 +257,28 @@ impl Follower<'_> {
     }
 
     async fn probe(&self) -> Result<Infallible, Stop> {
-        let (shared, clock) = (self.shared, &*self.shared.clock);
-        let (mut known, mut details_due) = (Known::default(), Mono::default());
-        let (mut poller, mut users_due) = (UsersPoller::new(shared.salt), Mono::default());
+        let shared = self.shared;
+        let clock = &*shared.clock;
+        let mut known = Known::default();
+        let mut details_due = Mono::default();
+        let mut poller = UsersPoller::new(shared.salt);
+        let mut users_due = Mono::default();
         let mut has_catalogue = self.id == DEFAULT;
         let mut slow_polls = 0;
+
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
+
             // Take any uploaded snapshot out of `progress` before polling the server, not after, so
             // that the poll is later than the snapshot. The poll checks that the keyspace still has
             // the same ID. That proves that the snapshot is of this keyspace, and not of a new
             // keyspace with the same name.
             let uploaded = lock(&self.progress).uploaded.take();
-            let (began, is_last) = (clock.now(), shared.is_finishing());
+            let began = clock.now();
+            let is_last = shared.is_finishing();
             let may_go_idle = self.may_go_idle();
+
             known.details = is_last || may_go_idle || uploaded.is_some() || began >= details_due;
             if is_last || !may_go_idle || uploaded.is_some() {
                 known.applied_index = 0;
@@ -273,12 +287,15 @@ impl Follower<'_> {
                 known.compact_revision = progress.compact_revision;
                 known.leases = progress.position.leases.clone();
             });
+
             let probe = self.source.probe(&known).await?;
             self.check_identity(&probe)?;
+
             let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
             let settings = |keyspace: &Keyspace| (keyspace.cluster_id, Settings::of(keyspace));
             let catalogue = catalogue.map(|all| all.iter().map(settings).collect());
             has_catalogue = catalogue.is_some();
+
             if known.details {
                 details_due = began + DETAILS_INTERVAL;
                 if self.source.protocol == Protocol::Etcd {
@@ -291,18 +308,24 @@ impl Follower<'_> {
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
             let took = clock.now() - began;
+
             let server_revision = self.update(|progress| {
-                let compared = progress.anchor.map(|_| progress.compact_revision);
-                progress.is_anchor_due |=
-                    probe.is_compacted && compared == Some(known.compact_revision);
+                // The anchor may have been replaced during the poll, which then says nothing about it.
+                let is_of_anchor = progress.anchor.is_some()
+                    && progress.compact_revision == known.compact_revision;
+                progress.is_anchor_due |= probe.is_compacted && is_of_anchor;
                 progress.position.note_server_revision(probe.revision)
             });
             self.wait(|progress| progress.position.revision >= server_revision).await;
+
+            // Until the chain has a base snapshot, nothing can be restored, so the poll is not
+            // recorded.
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
                 known.applied_index = probe.applied_index;
                 known.users_version =
                     probe.users.as_ref().map_or(known.users_version, |users| users.version);
                 known.leases_digest = probe.leases_digest().unwrap_or(known.leases_digest);
+
                 let results = ProbeResults { began, is_last, probe, catalogue, uploaded };
                 self.update(|progress| {
                     shared.journal(|journal, now| self.commit(results, progress, journal, now));
@@ -356,31 +379,42 @@ impl Follower<'_> {
             progress.position.revision >= probe.revision,
             "a write is covered before it is recorded"
         );
+
         let id = self.id;
         let Some(stored) = journal.state.keyspaces.get(&id) else { return };
         let mut entries = Vec::new();
         let mut stored_anchor = stored.anchor;
+
         if let Some(Uploaded { base, meta, witness, users_version }) = uploaded {
             probes::probe("backup/base-recorded");
             debug_assert!(
                 base.revision <= progress.position.revision,
                 "a base is ahead of its chain"
             );
+
             let (revision, digest) = (progress.position.revision, progress.digest);
             let new =
                 NewBase { base, revision, digest, witness, previous_revision: stored.revision };
             entries.push(Entry::Base(Box::new(new)));
+
+            // etcd's API reveals no passwords, so the users come from the snapshot.
             if self.source.protocol != Protocol::Native {
                 probe.users = Some(Users::new(users_version, &meta.users));
             }
-            stored_anchor = stored_anchor.filter(|_| progress.base.is_some());
+
+            // The first base snapshot of a chain clears the stored anchor.
+            if progress.base.is_none() {
+                stored_anchor = None;
+            }
             progress.base = Some(base);
             progress.base_users_version = users_version;
             progress.is_taking_base = false;
+
             let name =
                 if id == DEFAULT { String::new() } else { format!("keyspace {}: ", self.name) };
             journal.messages.push(format!("{name}snapshot of revision {}", base.revision));
         }
+
         entries.extend(
             progress.anchor.filter(|anchor| Some(*anchor) != stored_anchor).map(Entry::Anchor),
         );
@@ -392,13 +426,17 @@ impl Follower<'_> {
         if !probe.members.is_empty() && probe.members != journal.state.members {
             entries.push(Entry::Members(Members { fingerprints: probe.members }));
         }
+
+        // If this poll is late, the gap in the coverage must be recorded before its results.
         journal.expire_one(id, now);
         entries.into_iter().for_each(|entry| journal.record(id, entry, now));
         if id == DEFAULT {
             journal.set_catalogue(catalogue.unwrap_or_default(), began, now);
         }
+
         debug_assert!(progress.base.is_some(), "a chain without a base counts as covered");
         journal.confirm(id, began, now);
+
         let has_work =
             progress.is_taking_base || progress.is_anchor_due || self.is_base_due(progress);
         if let Some(liveness) = journal.liveness.get_mut(&id) {
@@ -410,19 +448,19 @@ impl Follower<'_> {
     fn is_base_due(&self, progress: &Progress) -> bool {
         let Some(users_version) = progress.users_version else { return false };
         let Some(base) = progress.base else { return true };
+
         let options = &self.shared.options;
-        let (age, is_own) = (
-            self.shared.clock.wall_ms().abs_diff(base.time_ms),
-            lock(&self.shared.snapshotted).contains(&self.id),
-        );
+        let age = self.shared.clock.wall_ms().abs_diff(base.time_ms);
+        let is_own = lock(&self.shared.snapshotted).contains(&self.id);
         let is_old = match (is_own, options.once) {
             (true, true) => false,
             (true, false) => age >= millis(options.snapshot_every).max(1_000),
             (false, _) => age >= millis(options.snapshot_every),
         };
-        is_old
-            || self.source.protocol == Protocol::Etcd
-                && users_version != progress.base_users_version
+
+        let lacks_users =
+            self.source.protocol == Protocol::Etcd && users_version != progress.base_users_version;
+        is_old || lacks_users
     }
 
     async fn take_bases(&self) -> Result<Infallible, Stop> {
@@ -430,6 +468,7 @@ impl Follower<'_> {
         loop {
             self.wait(|progress| !progress.is_taking_base && self.is_base_due(progress)).await;
             self.update(|progress| progress.is_taking_base = true);
+
             match self.take_base().await {
                 Ok(uploaded) => {
                     lock(&self.shared.snapshotted).insert(self.id);
@@ -448,6 +487,7 @@ impl Follower<'_> {
                     } else {
                         self.shared.journal(|journal, _| journal.fail(self.id, &why));
                     }
+
                     self.shared.sleep(delay).await;
                     delay = (delay * 2).min(BASE_RETRY_INTERVAL_MAX);
                     self.update(|progress| progress.is_taking_base = false);
@@ -460,12 +500,14 @@ impl Follower<'_> {
     async fn take_base(&self) -> Result<Uploaded, Stop> {
         let shared = self.shared;
         let _permit = shared.upload_permits.acquire().await;
+
         let (chain, recorded, users_version) = self
             .get(|progress| (progress.chain, progress.position.revision, progress.users_version));
         let (history, sequence) =
             shared.journal(|journal, _| (journal.history.clone(), journal.sequence));
         self.liveness(|liveness| liveness.uploading_from = Some(sequence));
         let time_ms = shared.clock.wall_ms();
+
         let file = shared.location.scratch_file(&format!("base-{:x}", self.id));
         probes::probe("backup/base-begun");
         let mut download = self.source.snapshot().await?;
@@ -475,6 +517,7 @@ impl Follower<'_> {
             yield_now().await;
         }
         received.verify()?;
+
         let (meta, witness) = base::open(&file)
             .and_then(|snapshot| {
                 Ok((snapshot.keyspace_meta(GroupId::ROOT)?, base::newest_put(&snapshot)?))
@@ -488,9 +531,11 @@ impl Follower<'_> {
                     .to_string(),
             ));
         }
+
         let base = Base { sequence, revision: meta.revision, time_ms, chain };
         let name = Name::Base { keyspace: self.id, base }.object_name(&history);
         shared.location.upload_base(&name, &file).await?;
+
         self.update(|progress| progress.position.note_server_revision(base.revision));
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
     }

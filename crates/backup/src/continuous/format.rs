@@ -310,6 +310,7 @@ impl Name {
         // that arithmetic on them cannot overflow.
         let id = |text: &str| u64::from_str_radix(text, 16).ok();
         let number = |text: &str| id(text).filter(|number| *number < 1 << 62);
+
         let name = match file.split('.').collect::<Vec<_>>()[..] {
             [sequence, run, from, until, flags, "changes", "gz"] => Name::Segment(SegmentName {
                 sequence: number(sequence)?,
@@ -332,6 +333,9 @@ impl Name {
             [time, "horizon"] => Name::Horizon { time_ms: number(time)? },
             _ => return None,
         };
+
+        // Accept only the spelling that `file` produces, because readers build the name again to
+        // fetch the object.
         (name.file() == file).then_some(name)
     }
 

@@ -30,13 +30,15 @@ pub struct Object {
 
 impl Object {
     pub fn parse(file: &str, bytes: u64) -> Option<Object> {
-        let number =
-            |text: &str| i64::from_str_radix(text, 16).ok().filter(|it| (1..1 << 62).contains(it));
+        let number = |text: &str| {
+            i64::from_str_radix(text, 16).ok().filter(|number| (1..1 << 62).contains(number))
+        };
         let (revisions, time, is_base) = match file.split('.').collect::<Vec<_>>()[..] {
             [revisions, time, "changes", "gz"] => (revisions.split_once('-')?, time, false),
             [revision, time, _, "base", "gz"] => ((revision, revision), time, true),
             _ => return None,
         };
+
         let (first, last) = (number(revisions.0)?, number(revisions.1)?);
         let time = number(time).filter(|time| *time < 1 << 50)?;
         Some(Object { first, last, is_base, time, bytes, file: file.to_string() })
@@ -54,6 +56,7 @@ impl Object {
         let name = self.object_name(history);
         let changes = Changes::decode(&location.read(&name).await?);
         let changes = changes.map_err(|error| Error::damaged(&name, error))?;
+
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
             return Err(Error::damaged(
                 &name,
@@ -80,18 +83,17 @@ impl Chain<'_> {
     }
 
     pub fn check_no_gap(&self) -> Result<(), Error> {
-        let missing = |gap| {
-            Error::Damaged(format!(
-                "revision {gap} is missing from the backup, although later revisions are present"
-            ))
-        };
-        self.gap.map(missing).map_or(Ok(()), Err)
+        let Some(gap) = self.gap else { return Ok(()) };
+        Err(Error::Damaged(format!(
+            "revision {gap} is missing from the backup, although later revisions are present"
+        )))
     }
 }
 
 /// Groups the objects into one `Chain` per base snapshot, oldest first. `objects` must be sorted.
 pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
     let bases: Vec<&Object> = objects.iter().filter(|object| object.is_base).collect();
+
     let mut chains = Vec::new();
     for (at, &base) in bases.iter().enumerate() {
         let until = bases.get(at + 1).map_or(i64::MAX, |next| next.last);
@@ -114,6 +116,7 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let mut chains = chains(objects);
     let describe =
         |object: &Object| format!("{} (revision {})", format_time(object.time_ms()), object.last);
+
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
@@ -133,6 +136,7 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             oldest.unwrap_or_default()
         )));
     };
+
     let next = chains.get(at + 1).map(|next| next.base);
     let chain = chains.swap_remove(at);
     let last = chain.last();
@@ -168,10 +172,12 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
 
 pub fn convert(change: &Change) -> Option<super::format::Change> {
     let event = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
+        // A tombstone's key has one byte more (see `snapshot::revision_key`).
         let kind = if key.len() == 18 { EventType::Delete } else { EventType::Put };
         let kv = KeyValue::decode(value.clone()).ok()?;
         Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv: None })
     };
+
     let events = change.versions.iter().map(event).collect::<Option<_>>()?;
     Some(super::format::Change { revision: change.revision, events, ..Default::default() })
 }
@@ -186,6 +192,7 @@ pub async fn state_to_continue(
 ) -> Result<State, Error> {
     let mut state = State::default();
     let Some(chain) = chains(objects).pop() else { return Ok(state) };
+
     let mut put = None;
     for object in chain.after.iter().rev() {
         let changes = object.changes(location, history).await?.changes;
@@ -200,6 +207,7 @@ pub async fn state_to_continue(
             location.download_base(&chain.base.object_name(history), chain.base.last).await?;
         put = base::newest_put(&base::open(&file)?)?;
     }
+
     let default = KeyspaceState { revision: chain.last().last, witness: put, ..Default::default() };
     state.keyspaces.insert(DEFAULT, default);
     Ok(state)
@@ -212,6 +220,7 @@ pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<St
     let bases = objects.iter().filter(|object| object.is_base && object.time_ms() <= horizon_ms);
     let needed =
         if is_replaced { i64::MAX } else { bases.map(|base| base.last).max().unwrap_or(0) };
+
     let mut expired: Vec<&Object> = objects.iter().filter(|object| object.last < needed).collect();
     expired.sort_by_key(|object| !object.is_base);
     expired.into_iter().map(|object| object.file.clone()).collect()

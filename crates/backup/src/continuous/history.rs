@@ -74,13 +74,16 @@ impl Run {
 pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
     let objects = location.store.list().await;
     let objects = objects.map_err(|why| Error::Store(format!("cannot list the backup: {why}")))?;
+
     let mut found = BTreeMap::<String, (History, BTreeMap<u64, Run>)>::new();
     for object in objects {
         let Some((directory, file)) = object.name.rsplit_once('/') else { continue };
-        let (name, old) = (Name::parse(file), format1::Object::parse(file, object.bytes));
+        let name = Name::parse(file);
+        let old = format1::Object::parse(file, object.bytes);
         if !is_history_name(directory) || name.is_none() && old.is_none() {
             continue;
         }
+
         let (history, runs) = found.entry(directory.to_string()).or_default();
         history.format1.extend(old);
         match name {
@@ -95,6 +98,7 @@ pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
             None => {}
         }
     }
+
     let mut all = Vec::new();
     for (name, (mut history, runs)) in found {
         history.name = name;
@@ -103,12 +107,14 @@ pub async fn histories(location: &Location) -> Result<Vec<History>, Error> {
         history.horizons.sort_unstable();
         for (id, mut run) in runs {
             run.segments.sort_unstable();
-            (run.id, run.until_ms) = (id, run.segment(run.last()).until_ms);
+            run.id = id;
+            run.until_ms = run.segment(run.last()).until_ms;
             history.runs.push(run);
         }
         history.sort_and_mark_expired();
         all.push(history);
     }
+
     all.sort_by_key(History::start_secs);
     Ok(all)
 }
@@ -197,11 +203,15 @@ impl History {
         let overlapping = self.runs.partition_point(|run| order(run).0 < newest_start);
         self.runs[overlapping..].sort_by_key(|run| run.until_ms);
         self.runs.sort_by_key(|run| Some(run.id) == self.newest_run);
+
+        // A run is retained from its last checkpoint before the horizon. The newest run never
+        // expires.
         let horizon = self.horizons.iter().copied().max().unwrap_or(0);
         let count = self.runs.len();
         for (index, run) in self.runs.iter_mut().enumerate() {
             let mut segments = run.segments.iter();
-            let start = segments.rposition(|(it, _)| it.has_checkpoint && it.from_ms <= horizon);
+            let start =
+                segments.rposition(|(name, _)| name.has_checkpoint && name.from_ms <= horizon);
             let is_retained = run.until_ms >= horizon || index + 1 == count;
             run.start = is_retained.then(|| start.unwrap_or(0));
         }
@@ -212,11 +222,13 @@ impl History {
         let runs = self.runs.iter().map(|run| run.id).filter(|run| self.heartbeats.contains(run));
         let location = &location
             .read_ahead(runs.map(|run| self.object(Name::Heartbeat { run }, HEARTBEAT_BYTES)));
+
         for index in 0..self.runs.len() {
             let run = &mut self.runs[index];
             if !self.heartbeats.contains(&run.id) {
                 continue;
             }
+
             let name = Name::Heartbeat { run: run.id }.object_name(&self.name);
             let decode =
                 |bytes| Heartbeat::decode(bytes).map_err(|error| Error::damaged(&name, error));
@@ -228,6 +240,7 @@ impl History {
                 }
                 heartbeat => heartbeat?,
             };
+
             let last = run.segment(run.last()).sequence;
             if heartbeat.sequence == last {
                 run.until_ms = run.until_ms.max(heartbeat.until_ms.min(1 << 62));
@@ -247,6 +260,7 @@ impl History {
                 }
             }
         }
+
         self.sort_and_mark_expired();
         match self.find_newer_run(location).await {
             Ok(None) | Err(Error::Damaged(_)) => {}
@@ -265,6 +279,7 @@ impl History {
         let Some((last, others)) = self.runs.split_last() else { return Ok(None) };
         let later = others.iter().filter(|run| run.until_ms > last.until_ms);
         let Some(run) = later.max_by_key(|run| run.until_ms) else { return Ok(None) };
+
         let state = self.replay(location, run, run.last(), |_, _| true).await?;
         let last_state = self.replay(location, last, last.last(), |_, _| true).await?;
         let is_ahead = |a: &State, b: &State| {
@@ -272,6 +287,7 @@ impl History {
                 .iter()
                 .any(|(id, a)| b.keyspaces.get(id).is_some_and(|b| a.revision > b.revision))
         };
+
         // Users, leases and settings change no revision. The times then decide, provided that the
         // run's last segment was written beside another process.
         let end = run.segment(run.last()).sequence;
@@ -279,6 +295,7 @@ impl History {
             other.id != run.id
                 && (other.segment(0).sequence..=other.segment(other.last()).sequence).contains(&end)
         });
+
         let is_newer =
             !is_ahead(&last_state, &state) && (is_ahead(&state, &last_state) || is_concurrent);
         Ok(is_newer.then_some(run.id))
@@ -288,12 +305,14 @@ impl History {
         let object = Name::Segment(name).object_name(&self.name);
         let segment = Segment::decode(location.read(&object).await?);
         let segment = segment.map_err(|error| Error::damaged(&object, error))?;
+
         if segment.format > FORMAT || segment.records.iter().any(|record| record.entry.is_none()) {
             probe("backup/newer-format-refused");
             return Err(Error::Refused(format!(
                 "{object} was written by a newer version of quorate; use that version"
             )));
         }
+
         if segment.name != Name::Segment(name).file()
             || segment.checkpoint.is_some() != name.has_checkpoint
         {
@@ -331,9 +350,10 @@ impl History {
         index: usize,
         includes: impl Fn(usize, &Record) -> bool,
     ) -> Result<State, Error> {
-        let mut state = State::default();
         let first = self.checkpoint_before(run, index)?;
         let location = &location.read_ahead(self.segment_objects(&run.segments[first..=index]));
+
+        let mut state = State::default();
         for at in first..=index {
             let segment = self.read(location, run.segment(at)).await?;
             state = segment.checkpoint.unwrap_or(state);
@@ -358,9 +378,12 @@ impl History {
         let (Some(base), Some(needed)) = (keyspace.base, keyspace.needed_segments()) else {
             return Ok(true);
         };
-        let (mut segments, mut reached) = (self.segments(), base.revision);
+
+        let mut segments = self.segments();
         segments.retain(|(name, _)| needed.contains(&name.sequence));
         let location = &location.read_ahead(self.segment_objects(&segments));
+
+        let mut reached = base.revision;
         for (name, _) in segments {
             let segment = match self.read(location, name).await {
                 Err(Error::Damaged(_)) => return Ok(false),

@@ -59,6 +59,7 @@ pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
                 bytes: chain.after.iter().fold(chain.base.bytes, |sum, object| sum + object.bytes),
             });
         }
+
         match describe(location, &mut history, &mut listing).await {
             Err(Error::Damaged(problem) | Error::Refused(problem)) => {
                 listing.problem = Some(problem)
@@ -67,6 +68,7 @@ pub async fn list(location: &Location) -> Result<Vec<HistoryListing>, Error> {
         }
         listings.push(listing);
     }
+
     if listings.is_empty() { Err(no_backup_error()) } else { Ok(listings) }
 }
 
@@ -80,6 +82,7 @@ async fn describe(
         return Ok(());
     };
     listing.problem.clone_from(&run.problem);
+
     for keyspace in state.keyspaces.values() {
         let report = KeyspaceReport {
             name: keyspace.settings.name.clone(),
@@ -89,8 +92,13 @@ async fn describe(
         };
         listing.keyspaces.push((report, keyspace.stall.as_ref().map(|stall| stall.reason.clone())));
     }
+
+    // The default keyspace stays first.
     listing.keyspaces[1.min(state.keyspaces.len())..].sort_by(|a, b| a.0.name.cmp(&b.0.name));
+
     let mut timeline = history.timeline(location, None, |_| true).await?;
+
+    // Join the spans that touch or overlap, such as those of concurrent runs.
     timeline.covered.sort_by_key(|span| span.from_ms);
     for span in timeline.covered {
         match listing.covered.last_mut() {
@@ -100,17 +108,24 @@ async fn describe(
             _ => listing.covered.push((span.from_ms, span.until_ms)),
         }
     }
+
     listing.outages = timeline.outages;
     listing
         .outages
         .retain(|outage| outage.until_ms.saturating_sub(outage.from_ms) > millis(TOLERANCE));
+
     let segments = history.segments().into_iter().map(|(name, bytes)| (name.from_ms, bytes));
-    let sizes: Vec<_> =
-        segments.chain(history.bases.iter().map(|(it, bytes)| (it.1.time_ms, *bytes))).collect();
+    let snapshots = history.bases.iter().map(|((_, base), bytes)| (base.time_ms, *bytes));
+    let sizes: Vec<_> = segments.chain(snapshots).collect();
+
     let mut bases = timeline.bases.into_iter().enumerate().peekable();
     while let Some((index, (base, reach))) = bases.next() {
         let next_ms = bases.peek().map(|(_, (next, _))| next.time_ms);
-        let period = if index == 0 { 0 } else { base.time_ms }..next_ms.unwrap_or(u64::MAX);
+        let from_ms = if index == 0 { 0 } else { base.time_ms };
+        let period = from_ms..next_ms.unwrap_or(u64::MAX);
+        let in_period = sizes.iter().filter(|(time_ms, _)| period.contains(time_ms));
+        let bytes = in_period.map(|(_, bytes)| bytes).sum();
+
         // A snapshot that nothing has replaced ends with its run. If two processes ran at the same
         // time, that need not be the newest run.
         let own = &history.runs[reach.run];
@@ -122,17 +137,14 @@ async fn describe(
                 revision_from(&end, base)
             }
         };
+
         listing.bases.push(BaseListing {
             format: 2,
             first_revision: reach.first_revision,
             last_revision: last_revision.max(reach.first_revision),
             from_ms: reach.from_ms,
             until_ms: next_ms.unwrap_or(run.until_ms).max(reach.from_ms),
-            bytes: sizes
-                .iter()
-                .filter(|(time_ms, _)| period.contains(time_ms))
-                .map(|it| it.1)
-                .sum(),
+            bytes,
         });
     }
     Ok(())
@@ -160,6 +172,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
     let prepared = prepare_in(location, &history, selection).await?;
     let imported: BTreeSet<_> = prepared.parts.iter().map(|part| part.base.path.clone()).collect();
     let report = import(location, prepared)?;
+
     let mut objects = 0;
     for chain in format1::chains(&history.format1) {
         chain.check_no_gap()?;
@@ -167,6 +180,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
         import(location, download_format1(location, &history, &whole, &chain).await?)?;
         objects += 1 + chain.after.len();
     }
+
     let (needs, segments) = check_segments(location, &history).await?;
     let is_imported =
         |name: &str| imported.contains(&location.scratch.join(base::scratch_name(name)));
@@ -179,6 +193,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
                 "the base snapshot of keyspace {need} is missing from the backup (file {object})"
             )));
         }
+
         if !is_imported(&object) {
             let file = location.download_base(&object, base.revision).await?;
             with_scratch_store(location, |store| {
@@ -190,6 +205,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
             })?;
         }
     }
+
     Ok(Verified { report, objects: objects + segments + needs.len() })
 }
 
@@ -228,16 +244,21 @@ async fn check_segments(
             need.1 = need.1.max(keyspace.revision);
         }
     };
+
     // The ranges of revisions found in the segments, by (keyspace ID, chain ID). A chain is a
     // stretch of a keyspace's backup without gaps.
     let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
     let mut count = 0;
+
     let segments = history.segment_objects(history.runs.iter().flat_map(|run| &run.segments));
     let location = &location.read_ahead(segments);
     for run in &history.runs {
-        if let Some(problem) = run.problem.as_ref().filter(|_| run.start.is_some()) {
+        if run.start.is_some()
+            && let Some(problem) = &run.problem
+        {
             return Err(Error::Damaged(problem.clone()));
         }
+
         let mut state = State::default();
         for (at, (name, _)) in run.segments.iter().enumerate() {
             let is_retained = run.retained().contains(&at);
@@ -246,6 +267,7 @@ async fn check_segments(
             if is_retained && !is_reachable {
                 return Err(missing_segment(&history.name, name.sequence.saturating_sub(1)));
             }
+
             let segment = match history.read(location, *name).await {
                 // An expired segment may have been pruned since the listing. If it was needed, the
                 // check below reports its revisions as missing.
@@ -253,9 +275,10 @@ async fn check_segments(
                 segment => segment?,
             };
             count += 1;
+
             let damaged =
                 |what| Error::damaged(&Name::Segment(*name).object_name(&history.name), what);
-            if let Some(checkpoint) = segment.checkpoint.filter(|_| is_retained) {
+            if is_retained && let Some(checkpoint) = segment.checkpoint {
                 state = checkpoint;
                 state.keyspaces.keys().for_each(|id| note(&state, *id));
             }
@@ -276,6 +299,7 @@ async fn check_segments(
                     }
                     _ => {}
                 }
+
                 if is_retained {
                     state.apply(record, name.sequence);
                     note(&state, record.keyspace);
@@ -283,6 +307,8 @@ async fn check_segments(
             }
         }
     }
+
+    // Each base snapshot must be followed by all revisions up to the highest one that needs it.
     stored.values_mut().for_each(|ranges| ranges.sort_unstable());
     for ((id, base), (name, needed)) in &needs {
         let ranges = stored.get(&(*id, base.chain)).into_iter().flatten();
@@ -296,5 +322,6 @@ async fn check_segments(
             )));
         }
     }
+
     Ok((needs.into_iter().map(|(base, (name, _))| (base, name)).collect(), count))
 }

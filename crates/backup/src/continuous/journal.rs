@@ -144,6 +144,7 @@ impl Journal {
             };
             keyspace.stall.get_or_insert(Stall { since_ms: until_ms, reason: reason.to_string() });
         }
+
         Journal {
             history,
             cluster_id,
@@ -181,6 +182,7 @@ impl Journal {
     pub fn restart(&mut self, run: u64, now: Now) {
         probe("backup/clock-set-back");
         assert!(self.pending.is_empty(), "records of one run went into another");
+
         self.run = run;
         self.checkpoint = Some(self.state.clone());
         (self.from_ms, self.newest_ms) = (now.wall_ms, now.wall_ms);
@@ -204,10 +206,12 @@ impl Journal {
                 stored.revision
             );
         }
+
         self.is_urgent |= matches!(entry, Entry::Base(_) | Entry::Covered(()));
         let events = if let Entry::Change(change) = &entry { change.events.len() } else { 0 };
         let record = Record { time_ms, keyspace, entry: Some(entry) };
         self.state.apply(&record, self.sequence);
+
         self.pending_bytes += record.encoded_len() + (1 + events) * OVERHEAD_BYTES;
         self.pending_since.get_or_insert(now.mono);
         self.pending.push(record);
@@ -224,6 +228,7 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
+
         // A keyspace that is new in the list starts as stalled (not up to date), unless it has only
         // just been created. That is known only if the previous list is recent. The list is fetched
         // with each poll of the default keyspace, so the previous list is recent if the default
@@ -231,11 +236,13 @@ impl Journal {
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |follower| follower.probed);
+
         for (id, settings) in listed {
             if self.state.keyspaces.get(&id).map(|known| &known.settings) == Some(&settings) {
                 continue;
             }
             self.record(id, Entry::Settings(settings), now);
+
             if !self.liveness.contains_key(&id) {
                 let confirmed_ms = self.stamp(now).saturating_sub(1);
                 let new = FollowerStatus {
@@ -264,9 +271,11 @@ impl Journal {
             liveness.problem = Some("the backup is behind the cluster".to_string());
             return;
         }
+
         let had_failed =
             liveness.failures > 0 || liveness.confirmed_ms > 0 && liveness.problem.is_some();
         *liveness = FollowerStatus { probed, confirmed_ms: time_ms, ..FollowerStatus::default() };
+
         let keyspace = &self.state.keyspaces[&id];
         if let Some(stall) = &keyspace.stall {
             if had_failed && stall.since_ms > 0 {
@@ -284,6 +293,7 @@ impl Journal {
         liveness.failures += 1;
         liveness.is_verifying = false;
         liveness.is_finished = false;
+
         if liveness.problem.replace(problem.to_string()).as_deref() != Some(problem) {
             let name = &self.state.keyspaces[&id].settings.name;
             self.messages.push(format!("keyspace {name} cannot be backed up: {problem}"));
@@ -296,7 +306,8 @@ impl Journal {
     pub fn begin_connection(&mut self, now: Now) {
         self.stall(|_| true, now);
         for (_, liveness) in self.liveness.range_mut(DEFAULT + 1..) {
-            (liveness.is_verifying, liveness.is_unmatched) = (true, true);
+            liveness.is_verifying = true;
+            liveness.is_unmatched = true;
         }
     }
 
@@ -309,6 +320,7 @@ impl Journal {
         if self.pending.iter().all(has_no_data) {
             return;
         }
+
         let unmatched = self.liveness.iter().filter(|(_, liveness)| liveness.is_unmatched);
         for id in unmatched.map(|(id, _)| *id).collect::<Vec<_>>() {
             let stall = self.state.keyspaces[&id].stall.clone();
@@ -326,6 +338,7 @@ impl Journal {
             liveness.failures += 1;
             liveness.is_verifying = false;
             liveness.is_finished = false;
+
             // Keep the first error message. The message differs for every endpoint that is tried,
             // and each change of message would add a `Stalled` record to the backup.
             if liveness.failures == 1 {
@@ -342,6 +355,7 @@ impl Journal {
         self.pending_since = None;
         self.follows_base = false;
         self.liveness.clear();
+
         for keyspace in self.state.keyspaces.values_mut() {
             let reason = "the cluster was re-created or restored".to_string();
             keyspace.stall = Some(Stall { since_ms: self.newest_ms, reason });
@@ -352,6 +366,7 @@ impl Journal {
     /// to date within `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
         let is_expired = |follower: &FollowerStatus| now.mono - follower.probed > TOLERANCE;
+
         // If the whole cluster is unreachable, mark all keyspaces as stalled as soon as one has
         // timed out. Their backups then end at about the same time, which a restore accepts as one
         // complete state.
@@ -382,9 +397,12 @@ impl Journal {
         else {
             return;
         };
+
         // The follower is no longer finished: if the process exited now, this keyspace's backup
         // would be out of date.
         liveness.is_finished = false;
+
+        // A keyspace that is stalled already gets another record only if the reason has changed.
         let (time_ms, stall) = match (&keyspace.stall, &liveness.problem) {
             (Some(stall), Some(problem)) if stall.reason.ends_with(UNMATCHED) => {
                 let reason = format!("{problem}{UNMATCHED}");
@@ -406,8 +424,10 @@ impl Journal {
                 let name = &keyspace.settings.name;
                 self.messages
                     .push(format!("keyspace {name} is not covered by the backup: {reason}"));
+
                 let since_ms = liveness.confirmed_ms;
-                ((since_ms + 1).clamp(self.from_ms, time_ms), Stall { since_ms, reason })
+                let backdated_ms = (since_ms + 1).clamp(self.from_ms, time_ms);
+                (backdated_ms, Stall { since_ms, reason })
             }
         };
         self.record_at(time_ms, id, Entry::Stalled(stall), now);
@@ -434,6 +454,8 @@ impl Journal {
         self.mark_unmatched(now);
         self.expire(now);
         let until_ms = self.stamp(now);
+
+        // A `Stalled` record may be backdated, so the records are not yet in order.
         let mut records = std::mem::take(&mut self.pending);
         records.sort_by_key(|record| record.time_ms);
         let entries = || records.iter().filter_map(|record| record.entry.as_ref());
@@ -446,16 +468,19 @@ impl Journal {
             has_checkpoint: self.checkpoint.is_some(),
             has_transitions: entries().any(Entry::is_transition),
         });
+
         let checkpoint = self.checkpoint.take();
         self.since_checkpoint = if checkpoint.is_some() { 1 } else { self.since_checkpoint + 1 };
         self.since_checkpoint += buggify::limit("backup-checkpoints", 0, CHECKPOINT_SEGMENTS / 3);
         if has_base || self.since_checkpoint >= CHECKPOINT_SEGMENTS {
             self.checkpoint = Some(self.state.clone());
         }
+
         self.sequence += 1;
         self.from_ms = until_ms + 1;
         self.is_urgent = false;
-        let with_base = self.state.keyspaces.iter().filter(|(_, it)| it.base.is_some());
+
+        let with_base = self.state.keyspaces.iter().filter(|(_, state)| state.base.is_some());
         SealedSegment {
             object: name.object_name(&self.history),
             segment: Segment { format: FORMAT, name: name.file(), checkpoint, records },
@@ -480,6 +505,7 @@ impl Journal {
         }
         debug_assert!(self.pending.is_empty(), "a heartbeat covers records that are not written");
         probe("backup/heartbeat-written");
+
         // A heartbeat does not advance `from_ms`, so the next segment will also span the time that
         // this heartbeat covers. That segment will not contradict the heartbeat, because its
         // records get timestamps after `until_ms`. The exception is a `Stalled` record, which may

@@ -74,7 +74,8 @@ impl Spool {
     }
 
     pub fn append(&mut self, changes: Vec<Change>) -> Result<Extent, Error> {
-        let (bytes, start) = (Batch { changes }.encode_to_vec(), self.length);
+        let bytes = Batch { changes }.encode_to_vec();
+        let start = self.length;
         self.file.write_at(&[&bytes], start)?;
         self.length += bytes.len() as u64;
         Ok(Extent { range: start..self.length, checksum: crc32fast::hash(&bytes) })
@@ -93,6 +94,7 @@ pub(super) fn original_groups(
 ) -> BTreeMap<u64, GroupId> {
     let mut wanted: BTreeSet<u64> = ids.filter(|id| *id != DEFAULT).collect();
     let mut groups = BTreeMap::from([(DEFAULT, GroupId::ROOT)]);
+
     let mut group = GroupId::ROOT;
     while !wanted.is_empty() {
         group.0 += 1;
@@ -106,11 +108,15 @@ pub(super) fn original_groups(
 fn read_versions(file: &dyn File, extent: &Extent) -> Result<Vec<Version>, RestoreError> {
     let mut bytes = vec![0; (extent.range.end - extent.range.start) as usize];
     file.read_exact_at(&mut bytes, extent.range.start)?;
-    let is_intact = crc32fast::hash(&bytes) == extent.checksum;
-    let batch = Batch::decode(Bytes::from(bytes)).ok().filter(|_| is_intact);
+
     let damaged = || RestoreError::NoSource(format!("{} is damaged", file.path().display()));
+    if crc32fast::hash(&bytes) != extent.checksum {
+        return Err(damaged());
+    }
+    let batch = Batch::decode(Bytes::from(bytes)).map_err(|_| damaged())?;
+
     let mut versions = Vec::new();
-    for change in batch.ok_or_else(damaged)?.changes {
+    for change in batch.changes {
         let invalid = || RestoreError::NoSource(format!("revision {} is damaged", change.revision));
         versions.extend(change.versions().ok_or_else(invalid)?);
     }
@@ -127,6 +133,7 @@ impl Prepared {
             };
             versions.into_iter().map(Ok).chain(error)
         });
+
         Replay::new(base::open(&part.base)?, part.group, Box::new(later), part.target.clone())
     }
 

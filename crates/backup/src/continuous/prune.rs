@@ -59,9 +59,10 @@ pub async fn prune(
 
         // If the two were written at the same time, `other` belongs to another backup process that
         // shares this location, and has a retention period of its own.
-        let is_predecessor = match other.cluster_id() == history.cluster_id() {
-            true => other.start_secs() < history.start_secs(),
-            false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
+        let is_predecessor = if other.cluster_id() == history.cluster_id() {
+            other.start_secs() < history.start_secs()
+        } else {
+            other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms
         };
         if !is_predecessor {
             probe("backup/concurrent-history-kept");
@@ -83,6 +84,7 @@ async fn prune_earlier(location: &Location, history: &mut History) -> Result<(),
     let Some(latest) = history.latest(location).await?.filter(State::has_default_base) else {
         return Ok(());
     };
+
     let stalls = latest.keyspaces.values().filter_map(|it| Some(it.stall.as_ref()?.since_ms));
     let covered_ms = stalls.map(|since_ms| since_ms.saturating_sub(millis(TOLERANCE)));
     let horizon_ms = covered_ms.fold(history.until_ms(), u64::min);
@@ -150,6 +152,7 @@ fn needed_objects(history: &History, state: &State, pinned: u64) -> Vec<String> 
     segments.retain(|(segment, _)| {
         segment.sequence >= pinned || ranges.iter().any(|range| *range.end() == segment.sequence)
     });
+
     let bases =
         state.keyspaces.iter().filter_map(|(id, state)| history.base_object(*id, state.base?));
     bases.chain(history.segment_objects(&segments)).map(|object| object.name).collect()
@@ -166,11 +169,12 @@ async fn finish_deletion(location: &Location, history: &History) -> Result<(), E
 }
 
 async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
-    let mut failures = Vec::new();
     // Only objects of one kind are deleted together, which keeps the order between the kinds.
     let kind = |name: &str| (name.ends_with(".base.gz"), name.ends_with(".changes.gz"));
     let kinds = names.chunk_by(|a, b| kind(a) == kind(b));
     let batches: Vec<&[String]> = kinds.flat_map(|names| names.chunks(REQUESTS_MAX)).collect();
+
+    let mut failures = Vec::new();
     for batch in batches {
         let requests: Vec<_> = batch.iter().map(|name| location.store.delete(name)).collect();
         for (result, name) in join_all(requests).await.into_iter().zip(batch) {
@@ -181,6 +185,7 @@ async fn delete(location: &Location, names: Vec<String>) -> Result<(), Error> {
             break;
         }
     }
+
     failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
 }
 
@@ -192,6 +197,7 @@ fn all_objects(history: &History) -> Vec<String> {
     let rest = (history.segments().into_iter().map(|(name, _)| Name::Segment(name)))
         .chain(history.heartbeats.iter().map(|&run| Name::Heartbeat { run }))
         .chain(history.horizons.iter().map(|&time_ms| Name::Horizon { time_ms }));
+
     let files = (old(true).map(|object| object.file.clone()))
         .chain(bases.chain(rest).map(|name| name.file()))
         .chain(old(false).map(|object| object.file.clone()));
@@ -222,12 +228,16 @@ async fn expired_objects(
             oldest.push((name.sequence, state));
         }
     }
+
     let first_sequence = oldest.iter().map(|(sequence, _)| *sequence).min().unwrap_or(0);
     let is_base_needed = |keyspace: u64, base: Base| {
         oldest.iter().any(|(sequence, state)| match state.keyspaces.get(&keyspace) {
-            Some(state) => state.base.is_none_or(|other| match base.chain == other.chain {
-                true => base >= other,
-                false => base.sequence >= other.sequence,
+            Some(state) => state.base.is_none_or(|other| {
+                if base.chain == other.chain {
+                    base >= other
+                } else {
+                    base.sequence >= other.sequence
+                }
             }),
             None => base.sequence >= *sequence,
         })
@@ -238,6 +248,7 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
+
     // `needed` covers only the base snapshots that the states in `oldest` refer to. For each newer
     // snapshot that is kept, add all segments since its upload started, because a restore from that
     // snapshot needs them.
@@ -250,10 +261,12 @@ async fn expired_objects(
             needed.push(base.sequence..=u64::MAX);
         }
     }
+
     if pinned < first_sequence {
         probe("backup/segments-kept-for-upload");
     }
     needed.push(first_sequence.min(pinned)..=u64::MAX);
+
     for run in &history.runs {
         let expired = run.segments.iter().map(|(name, _)| *name).take(run.retained().start);
         let before = names.len();
@@ -262,10 +275,13 @@ async fn expired_objects(
                 .filter(|name| !needed.iter().any(|range| range.contains(&name.sequence)))
                 .map(Name::Segment),
         );
-        if names.len() - before == run.segments.len() && history.heartbeats.contains(&run.id) {
+
+        let is_run_deleted = names.len() - before == run.segments.len();
+        if is_run_deleted && history.heartbeats.contains(&run.id) {
             names.push(Name::Heartbeat { run: run.id });
         }
     }
+
     let files = names.iter().map(Name::file);
     let old = format1::expired(&history.format1, horizon_ms, replaces_format1);
     Ok(files.chain(old).map(|file| format!("{}/{file}", history.name)).collect())

@@ -32,15 +32,17 @@ impl Location {
     pub fn read_ahead(&self, expected: impl IntoIterator<Item = Object>) -> Location {
         let expected: Vec<Object> = expected.into_iter().collect();
         let positions = expected.iter().map(|object| object.name.clone()).zip(0..).collect();
-        let (store, batch) = (self.store.clone(), Mutex::default());
-        let store = Arc::new(ReadAhead { store, expected, positions, batch });
+
+        let store = self.store.clone();
+        let store = Arc::new(ReadAhead { store, expected, positions, batch: Mutex::default() });
         Location { store, ..self.clone() }
     }
 }
 
 impl ReadAhead {
     async fn fetch(&self, object: &Object) -> Option<Result<Bytes, String>> {
-        let (mut bytes, mut fits) = (Vec::with_capacity(object.bytes as usize), true);
+        let mut bytes = Vec::with_capacity(object.bytes as usize);
+        let mut fits = true;
         let mut append = |chunk: Bytes| {
             fits = (bytes.len() + chunk.len()) as u64 <= object.bytes;
             if !fits {
@@ -49,6 +51,7 @@ impl ReadAhead {
             bytes.extend_from_slice(&chunk);
             Ok(())
         };
+
         let result = self.store.get(&object.name, &mut append).await;
         fits.then(|| result.map(|()| bytes.into()))
     }
@@ -56,26 +59,28 @@ impl ReadAhead {
     /// Returns the object from its batch, or `None` if it must be read by itself.
     async fn read_in_batch(&self, name: &str) -> Option<Result<Bytes, String>> {
         let first = *self.positions.get(name)?;
+
         if !lock(&self.batch).contains_key(&first) {
             lock(&self.batch).clear();
-            let (mut requests, mut bytes) = (Vec::new(), 0_u64);
+
+            let mut requests = Vec::new();
+            let mut bytes = 0_u64;
             for object in self.expected[first..].iter().take(REQUESTS_MAX) {
-                bytes = bytes.saturating_add(object.bytes);
-                bytes = bytes.saturating_add(buggify::limit(
-                    "backup-read-ahead",
-                    0,
-                    BATCH_BYTES_MAX / 4,
-                ));
+                let padding = buggify::limit("backup-read-ahead", 0, BATCH_BYTES_MAX / 4);
+                bytes = bytes.saturating_add(object.bytes).saturating_add(padding);
                 if bytes > BATCH_BYTES_MAX {
                     break;
                 }
                 requests.push(self.fetch(object));
             }
+
+            // A single object gains nothing from a batch, and is streamed instead.
             if requests.len() > 1 {
                 let results = join_all(requests).await;
                 lock(&self.batch).extend((first..).zip(results));
             }
         }
+
         lock(&self.batch).get(&first)?.clone()
     }
 }

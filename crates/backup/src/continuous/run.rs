@@ -73,6 +73,7 @@ pub async fn run(
         catalogue_changed: Notify::new(),
         prune_due: Notify::new(),
     };
+
     let followed = biased_select! {
         () = shared.finish(stop) => Ok(()),
         error = shared.keep_connected() => Err(error),
@@ -80,6 +81,8 @@ pub async fn run(
         never = shared.keep_reporting() => match never {},
         never = shared.keep_pruning(), if !shared.options.once => match never {},
     };
+
+    // The pending records are written even if following has failed.
     let outcome = shared.close();
     let bytes: usize =
         shared.with(|inner, _| inner.outbox.iter().map(|segment| segment.bytes).sum());
@@ -90,6 +93,7 @@ pub async fn run(
             "the backup may lack the latest changes: writing them timed out after {timeout:?}"
         )))
     });
+
     if shared.options.once && written.is_ok() && followed.is_ok() {
         shared.prune().await;
     }
@@ -105,9 +109,11 @@ impl Shared {
         let caught_up = |attempts: u32| async move {
             let is_done = |inner: &mut Inner, now| {
                 let Some(journal) = &mut inner.journal else { return false };
+
                 // This process may have been suspended for a while. Mark the keyspaces that were
                 // not confirmed recently as stalled, so that they have to catch up again.
                 journal.expire(now);
+
                 // Give up on a named keyspace after `attempts` failures, but never on the default
                 // keyspace. A failure in the default keyspace counts as a lost connection, and
                 // `keep_connected` decides when to stop reconnecting.
@@ -117,14 +123,17 @@ impl Shared {
                         .values()
                         .all(|follower| follower.is_finished || follower.failures >= attempts)
             };
+
             while !self.with(is_done) {
                 self.sleep(TICK / 5).await;
             }
         };
+
         biased_select! {
             () = stop => {},
             () = caught_up(ATTEMPTS), if self.options.once => return,
         }
+
         let is_connected = self.with(|inner, _| {
             inner.is_finishing = true;
             inner.journal.is_some() && inner.disconnected.is_none()
@@ -145,15 +154,19 @@ impl Shared {
                     unfollowed: vec![(DEFAULT_KEYSPACE.to_string(), why.to_string())],
                 };
             };
+
             journal.stall(|liveness| !liveness.is_finished, now);
             journal.expire(now);
             let stalled = journal.state.keyspaces.values().filter_map(|keyspace| {
                 Some((keyspace.settings.name.clone(), keyspace.stall.as_ref()?.reason.clone()))
             });
             let outcome = Outcome { unfollowed: stalled.collect() };
+
+            // With no records pending, an empty segment extends the coverage to this moment.
             if journal.is_any_covered() && !journal.has_pending() {
                 inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
+
             // Queue up to two segments. The first takes the pending records. A second segment is
             // queued only if those records include a new base snapshot. It starts with a full
             // `State` that refers to the new snapshot, which allows older snapshots to be pruned.
@@ -166,14 +179,16 @@ impl Shared {
     /// Follows the cluster, and tries the next endpoint after each failure. Returns only with
     /// `Options::once`, when all endpoints have failed.
     async fn keep_connected(&self) -> Error {
-        let (mut attempt, mut failures, mut has_diverged) = (0, 0, false);
+        let mut failures = 0;
+        let mut has_diverged = false;
+
         loop {
             let (stop, endpoints) = match self.connector.endpoints().await {
                 Ok(all) if all.is_empty() => {
                     (Stop::Failed("no endpoint was specified".to_string()), 0)
                 }
                 Ok(all) => {
-                    let endpoint = &all[attempt % all.len()];
+                    let endpoint = &all[failures % all.len()];
                     let Err(stop) = self.session(endpoint, &mut has_diverged).await;
                     match stop {
                         Stop::Failed(why) => {
@@ -184,30 +199,18 @@ impl Shared {
                 }
                 Err(why) => (Stop::Failed(why), 0),
             };
+
             let why = match stop {
                 Stop::Failed(why) => why,
                 Stop::Compacted => unreachable!("followers begin a new chain by themselves"),
                 Stop::Diverged(why) => {
-                    self.log(&format!("the cluster was re-created or restored: {why}"));
-                    self.with(|inner, now| {
-                        if inner.verifying_until.is_some() {
-                            probes::probe("backup/unverified-records-discarded");
-                        }
-                        // Keep the pending records only if the check after connecting had shown
-                        // that the server matches the backup. If that check was still running, the
-                        // records come from the re-created cluster, and must not be added to the
-                        // old cluster's backup.
-                        if inner.verifying_until.take().is_none() {
-                            inner.seal_pending(now);
-                        }
-                        inner.journal.iter_mut().for_each(Journal::discard);
-                    });
-                    probes::probe("backup/history-diverged");
+                    self.abandon_history(&why);
                     has_diverged = true;
                     self.sleep(TICK).await;
                     continue;
                 }
             };
+
             let is_new = self.with(|inner, now| {
                 if let Some(journal) = &mut inner.journal {
                     journal.fail_all(&why);
@@ -216,8 +219,9 @@ impl Shared {
                 inner.seal_pending(now);
                 inner.disconnected.replace(why.clone()).as_ref() != Some(&why)
             });
+
             probes::probe("backup/reconnects");
-            (attempt, failures) = (attempt + 1, failures + 1);
+            failures += 1;
             if self.options.once && failures > endpoints {
                 return Error::Cluster(why);
             }
@@ -228,11 +232,30 @@ impl Shared {
         }
     }
 
+    /// Stops recording in the current history, from which the cluster has diverged.
+    fn abandon_history(&self, why: &str) {
+        self.log(&format!("the cluster was re-created or restored: {why}"));
+
+        self.with(|inner, now| {
+            // Keep the pending records only if the check after connecting had shown that the server
+            // matches the backup. If that check was still running, the records come from the
+            // re-created cluster, and must not be added to the old cluster's backup.
+            if inner.verifying_until.take().is_some() {
+                probes::probe("backup/unverified-records-discarded");
+            } else {
+                inner.seal_pending(now);
+            }
+            inner.journal.iter_mut().for_each(Journal::discard);
+        });
+        probes::probe("backup/history-diverged");
+    }
+
     /// Follows the cluster through `endpoint`, until the connection fails or the history diverges.
     async fn session(&self, endpoint: &str, has_diverged: &mut bool) -> Result<Infallible, Stop> {
         let client = Client::new(self.connector.clone(), self.clock.clone(), endpoint.to_string());
         let client = Arc::new(client);
         let (_, probe) = Source::open_default(&client, self.options.request_timeout).await?;
+
         let known = self.with(|inner, _| inner.journal.as_ref().map(|journal| journal.cluster_id));
         if *has_diverged || known != Some(probe.cluster_id) {
             let journal = self.open_journal(probe.cluster_id, *has_diverged).await?;
@@ -242,6 +265,7 @@ impl Shared {
             });
             *has_diverged = false;
         }
+
         let connected = self.with(|inner, now| {
             inner.disconnected = None;
             inner.journal.iter_mut().for_each(|journal| journal.begin_connection(now));
@@ -250,9 +274,11 @@ impl Shared {
             all.for_each(|liveness| liveness.failures = 0);
             now.mono
         });
-        let (mut followers, mut handles) =
-            (FuturesUnordered::new(), BTreeMap::<_, AbortHandle>::new());
-        let (mut wanted, mut is_first) = (BTreeSet::from([DEFAULT]), true);
+
+        let mut followers = FuturesUnordered::new();
+        let mut handles = BTreeMap::<_, AbortHandle>::new();
+        let mut wanted = BTreeSet::from([DEFAULT]);
+        let mut is_first = true;
         loop {
             handles.retain(|id, handle| {
                 if !wanted.contains(id) {
@@ -267,8 +293,7 @@ impl Shared {
                     handle
                 });
             }
-            // The followers of named keyspaces start only once the backup has caught up with the
-            // default keyspace.
+
             biased_select! {
                 () = self.catalogue_changed.notified() => {},
                 ended = followers.next() => match ended {
@@ -276,11 +301,15 @@ impl Shared {
                     _ => continue,
                 },
             }
+
+            // The followers of named keyspaces start only once the backup has caught up with the
+            // default keyspace.
             wanted = self.with(|inner, now| {
                 let journal = inner.journal.as_mut().expect("opened above");
                 if journal.liveness[&DEFAULT].probed < connected {
                     return BTreeSet::from([DEFAULT]);
                 }
+
                 if std::mem::take(&mut is_first) {
                     for (_, liveness) in journal.liveness.range_mut(DEFAULT + 1..) {
                         liveness.is_verifying = true;
@@ -297,9 +326,11 @@ impl Shared {
         let mut all = histories(&self.location).await?;
         all.retain(|history| history.cluster_id() == cluster_id && !history.name.contains('/'));
         let start_secs = all.last().map_or(0, History::start_secs);
+
         let mut stored = None;
-        if let Some(mut history) =
-            all.pop().filter(|history| !has_diverged && !history.is_being_deleted())
+        if let Some(mut history) = all.pop()
+            && !has_diverged
+            && !history.is_being_deleted()
         {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
@@ -310,10 +341,12 @@ impl Shared {
                 Err(error) => return Err(error),
             }
         }
+
         let run = self.entropy.u64();
         Ok(self.with(|inner, now| {
             let Some((history, state)) = stored else {
                 probes::probe("backup/history-begun");
+
                 // The new history's name contains a start time, and must sort after all earlier
                 // names. The object store's listing can lag, and may lack the history that this
                 // process has been writing until now. So compare with that history's name too.
@@ -321,11 +354,13 @@ impl Shared {
                 let previous = History { name: previous.unwrap_or_default(), ..History::default() };
                 let start_secs = start_secs.max(previous.start_secs());
                 let name = format!("{cluster_id:x}-{:x}", (now.wall_ms / 1000).max(start_secs + 1));
+
                 let mut journal =
                     Journal::new((name, cluster_id), Default::default(), (run, 1), now);
                 journal.messages.push(format!("beginning history {}", journal.history));
                 return journal;
             };
+
             probes::probe("backup/history-continued");
             let sequence = history.segments().last().map_or(0, |(name, _)| name.sequence) + 1;
             let until_ms = history.runs.last().map_or(history.until_ms(), |run| run.until_ms);
@@ -339,11 +374,13 @@ impl Shared {
             return format1::state_to_continue(&self.location, &history.name, &history.format1)
                 .await;
         };
+
         let sequences: BTreeSet<u64> =
             history.segments().iter().map(|segment| segment.0.sequence).collect();
         for (id, keyspace) in &mut state.keyspaces {
             let has_base =
                 keyspace.base.is_none_or(|base| history.bases.contains_key(&(*id, base)));
+
             // Pruning deletes the expired segments in which the keyspace did not change, and another
             // process's segment may have the number of a lost one. Only the contents then tell.
             let is_complete = match keyspace.needed_segments() {
@@ -351,14 +388,14 @@ impl Shared {
                 Some(mut needed) => {
                     let is_ambiguous = history.has_concurrent_runs(*needed.start());
                     let is_listed = needed.all(|sequence| sequences.contains(&sequence));
-                    match is_ambiguous || !is_listed && !history.horizons.is_empty() {
-                        true => {
-                            has_base && history.has_changes(&self.location, *id, keyspace).await?
-                        }
-                        false => is_listed,
+                    if is_ambiguous || !is_listed && !history.horizons.is_empty() {
+                        has_base && history.has_changes(&self.location, *id, keyspace).await?
+                    } else {
+                        is_listed
                     }
                 }
             };
+
             if !has_base || !is_complete {
                 probes::probe("backup/lost-objects-need-new-base");
                 self.log(&format!(

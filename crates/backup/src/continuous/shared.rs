@@ -71,16 +71,16 @@ impl Inner {
     }
 
     pub fn is_verifying(&mut self, now: Now) -> bool {
-        let is_open =
-            |journal: &Journal| journal.liveness.values().any(|follower| follower.is_verifying);
-        let is_open = self.journal.as_ref().is_some_and(is_open);
-        // The check begins once the default keyspace has caught up, which a full buffer prevents.
-        let is_blocked = |journal: &Journal| {
-            journal.pending_bytes >= buggify::limit("backup-buffer", BUFFER_BYTES_MAX, 64 << 10)
-                && !journal.is_any_covered()
-        };
-        let is_open = is_open && !self.journal.as_ref().is_some_and(is_blocked);
-        self.verifying_until = self.verifying_until.filter(|until| is_open && now.mono < *until);
+        let is_running = self.journal.as_ref().is_some_and(|journal| {
+            // The check begins once the default keyspace has caught up, which a full buffer prevents.
+            let is_blocked = || {
+                journal.pending_bytes >= buggify::limit("backup-buffer", BUFFER_BYTES_MAX, 64 << 10)
+                    && !journal.is_any_covered()
+            };
+            journal.liveness.values().any(|follower| follower.is_verifying) && !is_blocked()
+        });
+
+        self.verifying_until.take_if(|until| !is_running || now.mono >= *until);
         self.verifying_until.is_some()
     }
 
@@ -96,6 +96,8 @@ impl Shared {
         let now = Now { mono: self.clock.now(), wall_ms: self.clock.wall_ms() };
         let mut inner = lock(&self.inner);
         let result = act(&mut inner, now);
+
+        // The observer is called without the lock.
         let messages = inner.journal.as_mut().map(|journal| std::mem::take(&mut journal.messages));
         drop(inner);
         messages.iter().flatten().for_each(|message| self.log(message));

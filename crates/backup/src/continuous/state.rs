@@ -62,6 +62,7 @@ impl KeyspaceState {
                 self.digest = self.digest.wrapping_add(change.digest());
                 self.last_sequence = sequence;
                 self.leases.extend(&change.leases);
+
                 let mut puts = change.events.iter().filter(|event| !is_delete(event));
                 if let Some(put) = puts.next_back().and_then(|event| event.kv.as_ref()) {
                     self.witness = Some(witness(put));
@@ -69,7 +70,8 @@ impl KeyspaceState {
             }
             Entry::Base(new) => {
                 if self.chain() != Some(new.base.chain) {
-                    (self.revision, self.digest) = (new.revision, new.digest);
+                    self.revision = new.revision;
+                    self.digest = new.digest;
                     self.anchor = None;
                     self.witness = new.witness.clone();
                     self.last_sequence = sequence;
@@ -119,8 +121,11 @@ impl Change {
             let is_valid = !version.key.is_empty() && version.is_consistent();
             is_valid.then_some(version)
         };
-        let versions: Option<Vec<_>> = self.events.iter().enumerate().map(version).collect();
-        versions.filter(|versions| !versions.is_empty() && (1..1 << 62).contains(&self.revision))
+
+        let versions: Vec<_> =
+            self.events.iter().enumerate().map(version).collect::<Option<_>>()?;
+        let is_valid = !versions.is_empty() && (1..1 << 62).contains(&self.revision);
+        is_valid.then_some(versions)
     }
 }
 

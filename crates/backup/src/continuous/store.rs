@@ -87,7 +87,7 @@ impl Location {
         name: &str,
         out: &mut (dyn FnMut(&[u8]) -> Result<(), Error> + Send),
     ) -> Result<(), Error> {
-        let (mut decoder, mut failure) = (GzDecoder::new(Vec::new()), None);
+        let mut decoder = GzDecoder::new(Vec::new());
         let mut decode = |chunk: Bytes| {
             // Decompress in small steps, to limit the memory that one step can expand to.
             for step in chunk.chunks(8 << 10) {
@@ -99,11 +99,15 @@ impl Location {
             }
             Ok(())
         };
+
+        // The store passes on only the text of a sink's error, so keep the error itself.
+        let mut failure = None;
         let mut sink =
             |chunk| decode(chunk).map_err(|error: Error| failure.insert(error).to_string());
         if let Err(why) = self.store.get(name, &mut sink).await {
             return Err(failure.unwrap_or(Error::Store(format!("cannot read {name}: {why}"))));
         }
+
         out(&decoder.finish().map_err(|error| Error::damaged(name, error))?)
     }
 
@@ -121,6 +125,7 @@ impl Location {
             all.extend_from_slice(bytes);
             Ok(())
         };
+
         self.download(name, &mut append).await?;
         Ok(all.into())
     }

@@ -2,7 +2,7 @@
 //! segments.
 
 use super::Error;
-use super::format::{Base, DEFAULT, Entry, Stall, State};
+use super::format::{Base, DEFAULT, Entry, NewBase, Stall, State};
 use super::history::{History, Run};
 use super::store::Location;
 use quorate_raft::probes::probe;
@@ -68,13 +68,14 @@ impl History {
         only: Option<&str>,
         wanted: impl Fn(&Run) -> bool,
     ) -> Result<Timeline, Error> {
-        let mut timeline = Timeline::default();
         let mut expected = Vec::new();
         for run in self.runs.iter().filter(|run| wanted(run)) {
             let is_read = |at: &usize| run.start == Some(*at) || run.segment(*at).has_transitions;
             expected.extend(run.retained().filter(is_read).map(|at| &run.segments[at]));
         }
         let location = &location.read_ahead(self.segment_objects(expected));
+
+        let mut timeline = Timeline::default();
         for (index, run) in self.runs.iter().enumerate().filter(|(_, run)| wanted(run)) {
             let mut builder = TimelineBuilder {
                 timeline: &mut timeline,
@@ -83,6 +84,8 @@ impl History {
                 open: None,
                 stalls: BTreeMap::new(),
             };
+
+            // The state is unknown until the first checkpoint, and again after a missing segment.
             let mut state = None;
             for at in run.retained() {
                 let name = run.segment(at);
@@ -91,30 +94,28 @@ impl History {
                     builder.close(run.segment(at - 1).until_ms);
                     state = None;
                 }
-                if !if state.is_some() { name.has_transitions } else { name.has_checkpoint } {
+
+                let is_relevant =
+                    if state.is_some() { name.has_transitions } else { name.has_checkpoint };
+                if !is_relevant {
                     continue;
                 }
+
                 let segment = self.read(location, name).await?;
                 let state = state.get_or_insert_with(|| {
                     let state = segment.checkpoint.unwrap_or_default();
                     builder.step(&state, name.from_ms);
                     state
                 });
+
                 for record in &segment.records {
                     let Some(entry) = record.entry.as_ref().filter(|entry| entry.is_transition())
                     else {
                         continue;
                     };
-                    let replaced = state.keyspaces.get(&DEFAULT).and_then(|state| state.base);
+
                     if let (Entry::Base(new), DEFAULT) = (entry, record.keyspace) {
-                        let bases = &mut builder.timeline.bases;
-                        if let Some(old) = replaced.and_then(|old| bases.get_mut(&old)) {
-                            old.last_revision = Some(new.previous_revision);
-                        }
-                        let (first_revision, from_ms) = (new.base.revision, new.base.time_ms);
-                        let (last_revision, run) = (None, index);
-                        let range = RestorableRange { first_revision, from_ms, last_revision, run };
-                        bases.insert(new.base, range);
+                        builder.replace_base(state, new);
                     }
                     state.apply(record, name.sequence);
                     builder.step(state, record.time_ms);
@@ -139,6 +140,7 @@ impl History {
                 run.segment(index).sequence + 1,
             ));
         }
+
         let state =
             self.replay(location, run, index, |_, record| record.time_ms <= time_ms).await?;
         Ok(Point { time_ms, state })
@@ -158,16 +160,24 @@ impl History {
         only: Option<&str>,
     ) -> Result<Option<Point>, Error> {
         let mut best: Option<Found> = None;
-        let (mut keyspace_id, has_concurrent_runs) = (None, self.has_concurrent_runs(0));
+        let mut keyspace_id = None;
+        let has_concurrent_runs = self.has_concurrent_runs(0);
+
         let retained = self.runs.iter().flat_map(|run| &run.segments[run.retained()]);
         let checkpoints =
             self.segment_objects(retained.rev().filter(|segment| segment.0.has_checkpoint));
         let location = &location.read_ahead(checkpoints);
+
+        // Go back in time, from one checkpoint to the one before it.
         'runs: for (run_index, run) in self.runs.iter().enumerate().rev() {
             let mut end = run.segments.len();
             while end > run.retained().start {
                 let begin = self.checkpoint_before(run, end - 1)?;
-                let range = begin..std::mem::replace(&mut end, begin);
+                let range = begin..end;
+                end = begin;
+
+                // Skip the segments if they cannot have a match: the keyspace is absent or already
+                // past the revision at their start, and gets no new base snapshot in them.
                 let checkpoint = self.replay(location, run, begin, |_, _| false).await?;
                 let first = checkpoint.find(name).filter(|(_, it)| it.base.is_some());
                 let first = first.map(|(id, keyspace)| (id, keyspace.revision));
@@ -177,8 +187,10 @@ impl History {
                 if is_later && !has_transitions {
                     continue;
                 }
+
                 let search = Search { run: run_index, name, revision, only };
                 let (found, last_id) = self.search(location, &search, range, checkpoint).await?;
+
                 // The name may also have belonged to an older keyspace that was deleted, and only
                 // the newest keyspace with the name may match. The search goes back in time, so
                 // that keyspace's ID is the first one found.
@@ -192,9 +204,10 @@ impl History {
                         break 'runs;
                     }
                 }
-                if first
-                    .is_some_and(|(id, first)| Some(id) == keyspace_id && Some(first) < revision)
-                {
+
+                let is_before_revision = first
+                    .is_some_and(|(id, first)| Some(id) == keyspace_id && Some(first) < revision);
+                if is_before_revision {
                     // A process that ran beside this one may have a revision that this one missed.
                     if best.is_none() && has_concurrent_runs {
                         continue 'runs;
@@ -203,14 +216,18 @@ impl History {
                 }
             }
         }
+
         let Some(found) = best else { return Ok(None) };
         let run = &self.runs[found.run];
         let mut state =
             self.replay(location, run, found.segment, |at, _| at < found.records).await?;
+
         if let (Some(keyspace), Some(revision)) =
             (state.keyspaces.get_mut(&found.keyspace), revision)
         {
-            if let Some(base) = keyspace.base.filter(|_| revision < keyspace.revision) {
+            if let Some(base) = keyspace.base
+                && revision < keyspace.revision
+            {
                 // A later revision followed during the upload, so this one was outdated by then.
                 let reason = "its base snapshot was being uploaded".to_string();
                 keyspace.stall = Some(Stall { since_ms: base.time_ms, reason });
@@ -231,12 +248,16 @@ impl History {
         range: std::ops::Range<usize>,
         mut state: State,
     ) -> Result<(Option<Found>, Option<u64>), Error> {
-        let (run, mut best, mut last_id) = (&self.runs[search.run], None::<Found>, None);
+        let run = &self.runs[search.run];
         let location = &location.read_ahead(self.segment_objects(&run.segments[range.clone()]));
+
+        let mut best: Option<Found> = None;
+        let mut last_id = None;
         for at in range {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
+
             // The ID of a keyspace whose backup has just started (or restarted after a gap) from a
             // new base snapshot, until its next change. The snapshot's record advances the
             // keyspace's `revision` to the newest change recorded during the snapshot's upload. The
@@ -252,12 +273,16 @@ impl History {
                         if begins_chain == Some(id) { base.revision } else { keyspace.revision };
                     let is_exact =
                         search.revision.is_none_or(|revision| revision == keyspace.revision);
-                    if search
+                    let is_match = search
                         .revision
-                        .is_none_or(|revision| (oldest..=keyspace.revision).contains(&revision))
-                    {
+                        .is_none_or(|revision| (oldest..=keyspace.revision).contains(&revision));
+
+                    if is_match {
                         let is_covered =
                             is_exact && search.revision.is_some() && state.is_covered(search.only);
+
+                        // A later match replaces an earlier one, unless only the earlier one is
+                        // covered.
                         if is_covered || !best.as_ref().is_some_and(|best| best.is_covered) {
                             let time_ms = next.map_or(end_ms, |next| next.time_ms);
                             best = Some(Found {
@@ -271,6 +296,7 @@ impl History {
                         }
                     }
                 }
+
                 let Some(record) = next else { break };
                 let chain = state.keyspaces.get(&record.keyspace).and_then(|state| state.chain());
                 begins_chain = match &record.entry {
@@ -323,6 +349,7 @@ impl TimelineBuilder<'_> {
         } else {
             self.close_span(time_ms.saturating_sub(1));
         }
+
         if let Some(default) = state.keyspaces.get(&DEFAULT)
             && let Some(base) = default.base
         {
@@ -334,15 +361,18 @@ impl TimelineBuilder<'_> {
             };
             self.timeline.bases.entry(base).or_insert(reach).run = self.run;
         }
+
         // An `Outage` records that one keyspace's backup failed while the cluster was reachable. If
         // the default keyspace's backup is not up to date, the whole cluster was unreachable, so
         // record no outages.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|state| state.is_covered());
-        let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
+        let stall =
+            |id: &u64| if is_connected { state.keyspaces.get(id)?.stall.as_ref() } else { None };
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());
         self.timeline
             .outages
             .extend(ended.map(|(_, outage)| Outage { until_ms: time_ms, ..outage }));
+
         for (id, keyspace) in state.keyspaces.iter().filter(|(_, it)| it.stall.is_some()) {
             let Some(stall) = stall(id) else { break };
             let outage = self.stalls.entry(*id).or_insert_with(|| Outage {
@@ -353,6 +383,23 @@ impl TimelineBuilder<'_> {
             });
             outage.reason.clone_from(&stall.reason);
         }
+    }
+
+    /// Records that `new` replaces the base snapshot that the default keyspace has in `state`.
+    fn replace_base(&mut self, state: &State, new: &NewBase) {
+        let bases = &mut self.timeline.bases;
+        let replaced = state.keyspaces.get(&DEFAULT).and_then(|default| default.base);
+        if let Some(old) = replaced.and_then(|old| bases.get_mut(&old)) {
+            old.last_revision = Some(new.previous_revision);
+        }
+
+        let range = RestorableRange {
+            first_revision: new.base.revision,
+            from_ms: new.base.time_ms,
+            last_revision: None,
+            run: self.run,
+        };
+        bases.insert(new.base, range);
     }
 
     fn close_span(&mut self, until_ms: u64) {

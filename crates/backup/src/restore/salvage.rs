@@ -157,6 +157,7 @@ pub fn salvage_all(
 ) -> Result<Salvaged, RestoreError> {
     let open = |paths: &SalvagePaths| Directory::open(disk, &paths.store, &paths.wal_dir);
     let dirs = paths.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+
     let cluster = |dir: &Directory| dir.store.identity().cluster;
     if let Some(other) = dirs.iter().find(|dir| cluster(dir) != cluster(&dirs[0])) {
         probe("restore/salvage-refuses-two-clusters");
@@ -164,17 +165,21 @@ pub fn salvage_all(
         let why = format!("{first} and {other} belong to different clusters");
         return Err(RestoreError::NoSource(why));
     }
+
     let wals: Vec<&OpenWal> = dirs.iter().flat_map(|dir| &dir.wal).collect();
     let mut salvaged = Salvaged::default();
     for (at, SalvagePaths { store, wal_dir, scratch }) in paths.iter().enumerate() {
         let mut others: Vec<&Store> = dirs.iter().map(|dir| &dir.store).collect();
-        let (own, mut missing) = (others.remove(at), Vec::new());
+        let own = others.remove(at);
+        let mut missing = Vec::new();
         probe("restore/salvage-begun");
         let losses = copy_intact(disk, own, &others, scratch, &mut missing)?;
+
         let mut source = StoreSource::open(disk, scratch)?;
         source.check_initialized()?;
         source.set_timestamp_from(disk, store, wal_dir);
         replay(&wals, &mut source, at_damaged_entry, &mut missing)?;
+
         for (group, loss) in losses {
             // This follows the replay, in which auth would refuse the writes of the lost users.
             if loss == Loss::Auth {
@@ -189,6 +194,7 @@ pub fn salvage_all(
             }
         }
         missing.iter().for_each(|(group, loss)| source.add_loss(*group, loss.weight()));
+
         if !has_quorum_of_wals(&dirs, &source) {
             match &dirs[at].wal {
                 Ok(wal) if wal.has_invalid_tail => source.warn(
@@ -198,6 +204,7 @@ pub fn salvage_all(
                 Err(why) => salvaged.unusable_wals.push(Missing::Wal(why.clone())),
             }
         }
+
         salvaged.sources.push(source);
         salvaged.losses.push(missing);
     }
@@ -215,15 +222,17 @@ struct Directory {
 impl Directory {
     fn open(disk: &Arc<dyn Disk>, path: &Path, wal_dir: &Path) -> Result<Directory, RestoreError> {
         let _lock = lock_member(disk, path)?;
-        let options = StoreOptions::default();
+
         // The store rebuilds damaged inner nodes by itself. The overlay keeps them in memory.
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
+        let options = StoreOptions::default();
         let mut store = Store::open_or_older(overlay, path, options, OpenMode::Read)?;
         check_stored_trees(<Keyspace as quorate_engine::StateMachine>::TREES, &store)?;
         let mut is_intact = store.verify()?.is_clean();
         while !is_intact && !store.examine_damage()?.repaired.is_empty() {
             is_intact = store.verify()?.is_clean();
         }
+
         if !Wal::exists(&**disk, wal_dir).unwrap_or(true) && disk.list(wal_dir).is_err() {
             probe("restore/salvage-refuses-missing-wal");
             return Err(RestoreError::NoSource(format!(
@@ -240,6 +249,7 @@ impl Directory {
                 path.display()
             )));
         }
+
         // If the newest checkpoint is damaged, the previous checkpoint may still be intact, because it
         // refers to partly different pages. Start from the previous checkpoint if it is intact and the
         // WAL has every entry since.
@@ -252,6 +262,7 @@ impl Directory {
             probe("restore/salvage-uses-older-checkpoint");
             store = older;
         }
+
         Ok(Directory { store, wal, _lock })
     }
 }
@@ -282,6 +293,7 @@ fn replay(
         }
         next = source.applier().groups().find(|other| *other > group);
     }
+
     // Report the logs of keyspaces that are newer than any in the salvaged list of keyspaces. The
     // log entry that created such a keyspace may have been lost.
     let root = source.applier().root();
@@ -307,7 +319,9 @@ fn copy_intact(
     missing: &mut Vec<(GroupId, Missing)>,
 ) -> Result<Vec<(GroupId, Loss)>, StorageError> {
     let into = Store::create(disk.clone(), scratch, from.identity(), StoreOptions::default())?;
-    let (metas, kind) = (from.group_metas(), TreeKind(ROOT_TREE));
+    let metas = from.group_metas();
+
+    let kind = TreeKind(ROOT_TREE);
     let cluster = match ClusterState::load(&from.tree(GroupId::ROOT, kind)) {
         Err(error) if error.is_damaged_page() => {
             probe("restore/salvage-drops-names");
@@ -321,7 +335,9 @@ fn copy_intact(
         }
         loaded => loaded.and_then(|_| into.copy(&from.tree(GroupId::ROOT, kind)))?,
     };
-    let (mut trees, mut losses) = (vec![(GroupId::ROOT, kind, cluster.view())], Vec::new());
+
+    let mut trees = vec![(GroupId::ROOT, kind, cluster.view())];
+    let mut losses = Vec::new();
     for &group in metas.keys() {
         let (mut keyspace, lost) = Keyspace::salvage_with(group, from, others, &into)?;
         trees.extend(
@@ -329,6 +345,7 @@ fn copy_intact(
         );
         losses.extend(lost.into_iter().map(|loss| (group, loss)));
     }
+
     into.begin_checkpoint(trees, metas).run()?;
     Ok(losses)
 }

@@ -31,6 +31,7 @@ impl OpenWal {
         if !Wal::exists(&**disk, dir).unwrap_or(true) {
             return Err(format!("there is no WAL in {}", dir.display()));
         }
+
         // Cut off the error's advice to replace the member, which does not apply to salvaging.
         let without_advice = |error: StorageError| {
             error
@@ -44,13 +45,10 @@ impl OpenWal {
         let scanned = Wal::scan_with_damage(overlay, dir, WalOptions::default());
         let (scan, logs) = scanned.map_err(without_advice)?;
 
-        let (damaged, has_invalid_tail) = (scan.damaged_entries(), scan.torn_tail().is_some());
-        Ok(OpenWal {
-            wal: scan.open().map_err(|error| error.to_string())?,
-            logs,
-            damaged,
-            has_invalid_tail,
-        })
+        let damaged = scan.damaged_entries();
+        let has_invalid_tail = scan.torn_tail().is_some();
+        let wal = scan.open().map_err(|error| error.to_string())?;
+        Ok(OpenWal { wal, logs, damaged, has_invalid_tail })
     }
 
     pub fn belongs_to(&self, store: &Store) -> bool {
@@ -72,12 +70,13 @@ impl OpenWal {
 
     /// Returns this WAL's copy of an entry that is damaged in another WAL, if the copy is intact.
     fn copy_of(&self, &DamagedEntry { group, index, term, .. }: &DamagedEntry) -> Option<Entry> {
-        self.logs.get(&group).filter(|log| log.start.0 < index && index <= log.last)?;
-        self.wal
-            .read(group, index, index, REPLAY_BYTES)
-            .ok()?
-            .pop()
-            .filter(|entry| entry.term == term)
+        let log = self.logs.get(&group)?;
+        if index <= log.start.0 || index > log.last {
+            return None;
+        }
+
+        let entry = self.wal.read(group, index, index, REPLAY_BYTES).ok()?.pop()?;
+        (entry.term == term).then_some(entry)
     }
 }
 
@@ -95,11 +94,13 @@ pub(super) fn replay_logs(
     let position = |log: &GroupLog| (log.terms.last().map_or(log.start.1, |run| run.1), log.last);
     logs.sort_by_key(|(_, log)| position(log));
     let Some(&(_, newest)) = logs.last() else { return Ok(Vec::new()) };
+
     let mut lost: Vec<(LogIndex, LogIndex)> = Vec::new();
     // A less up-to-date log may bridge the gap to one that starts later.
     while let Some(at) = logs.iter().rposition(|(_, log)| continues(log, source.meta(group))) {
         let (wal, log) = logs[at];
         logs.drain(..=at);
+
         let applied = source.meta(group).applied;
         let mut damaged =
             wal.damaged.iter().filter(|entry| entry.group == group && entry.index > applied);
@@ -110,6 +111,7 @@ pub(super) fn replay_logs(
                 let from = source.meta(group).applied.next();
                 source.apply(group, &wal.wal.read(group, from, end, REPLAY_BYTES)?)?;
             }
+
             let Some(damage @ &DamagedEntry { index, term, .. }) = damage else { break };
             probe("restore/salvage-meets-damaged-entry");
             let entry = match wals.iter().find_map(|other| other.copy_of(damage)) {
@@ -127,8 +129,9 @@ pub(super) fn replay_logs(
             source.apply(group, &[entry])?;
         }
     }
-    let meta = source.meta(group);
+
     // A replica that still waits for its first snapshot is reported as missing altogether.
+    let meta = source.meta(group);
     if (meta.term, meta.applied) < position(newest) && !meta.is_empty() {
         probe("restore/salvage-drops-entries");
         lost.push((meta.applied.next().min(newest.last), newest.last));

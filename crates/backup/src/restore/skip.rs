@@ -40,13 +40,11 @@ pub(super) fn skip_lost_revisions(
 /// Returns how many revisions to skip if no log command can carry a target. Several members must derive
 /// it from what they share, so it changes only with the cluster ID and the revision.
 fn held_count(revision: i64, config: &RestoreConfig) -> i64 {
-    let target = match config.members.len() {
-        1 => skip_target(revision, config.wall_ms, config.incarnation.0),
-        _ => skip_target(
-            revision,
-            0,
-            Prng::stream(config.cluster.0, &revision.to_string()).next_u64(),
-        ),
+    let target = if config.members.len() == 1 {
+        skip_target(revision, config.wall_ms, config.incarnation.0)
+    } else {
+        let random = Prng::stream(config.cluster.0, &revision.to_string()).next_u64();
+        skip_target(revision, 0, random)
     };
     target - revision
 }

@@ -99,6 +99,7 @@ impl StoreSource {
             losses: BTreeMap::new(),
             _lock: lock,
         };
+
         match find_wal(disk, path, wal)? {
             Some(dir) => source.replay(disk, dir)?,
             None if *wal == WalSource::Beside => source.warnings.push(format!(
@@ -109,6 +110,7 @@ impl StoreSource {
             )),
             None => {}
         }
+
         source.warnings.extend(source.check_initialized().err().map(|error| error.to_string()));
         Ok(source)
     }
@@ -118,8 +120,10 @@ impl StoreSource {
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
         let scanned = Wal::scan_with_damage(overlay, &dir, WalOptions::default());
         let (scan, logs) = scanned.map_err(|error| unusable(error.to_string()))?;
-        let (torn_tail, damaged) = (scan.torn_tail(), scan.damaged_entries());
+        let torn_tail = scan.torn_tail();
+        let damaged = scan.damaged_entries();
         let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
+
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
             probe("restore/foreign-wal-refused");
@@ -129,6 +133,7 @@ impl StoreSource {
                     .into(),
             ));
         }
+
         self.warnings.extend(torn_tail.map(|tail| {
             format!(
                 "skipped an invalid tail of the WAL ({tail}): the last records are unreadable. If \
@@ -136,7 +141,10 @@ impl StoreSource {
                  and the restore may lack acknowledged writes"
             )
         }));
-        let (mut entries, mut undecided) = (0, 0);
+
+        let mut entries = 0;
+        let mut undecided = 0;
+
         // Replay the groups in ascending order, root group first, because its log creates and
         // destroys the other groups.
         let mut next = Some(GroupId::ROOT);
@@ -161,6 +169,7 @@ impl StoreSource {
                             damaged_entry.index
                         )
                     }));
+
                     while self.meta(group).applied < last {
                         let from = self.meta(group).applied.next();
                         let last = buggify::limit("replay-batch", last, last.min(from.next()));
@@ -168,7 +177,10 @@ impl StoreSource {
                         let batch = batch.map_err(|error| unusable(error.to_string()))?;
                         self.applier.apply(group, &batch)?;
                     }
+
                     entries += last.0 - before.applied.0;
+
+                    // A sole voter commits every entry that it has stored.
                     if before.conf.voters.len() > 1 {
                         let committed = log.hard.commit.max(before.applied);
                         undecided += last.0.saturating_sub(committed.0);
@@ -190,11 +202,13 @@ impl StoreSource {
                 )),
                 _ => {}
             }
+
             if logs.get(&group).is_some_and(|log| log.hard.commit > self.meta(group).applied) {
                 self.behind.insert(group);
             }
             next = self.applier.groups().find(|other| *other > group);
         }
+
         if undecided > 0 {
             probe("restore/uncommitted-entries-kept");
             self.warnings.push(format!(
@@ -251,7 +265,8 @@ impl StoreSource {
 
     /// Returns every keyspace as of the store's newest checkpoint, ignoring any replayed entries.
     pub fn keyspaces(&self) -> Result<Vec<Keyspace>, StorageError> {
-        let (store, empty) = (self.applier.store(), GroupMeta::default().encode());
+        let store = self.applier.store();
+        let empty = GroupMeta::default().encode();
         let metas = store.group_metas().into_iter();
         let held = metas.filter(|(group, meta)| *group == GroupId::ROOT || *meta != empty);
         held.map(|(group, _)| Keyspace::open(group, store)).collect()
@@ -269,6 +284,7 @@ impl StoreSource {
         if group == GroupId::ROOT {
             return Some(view);
         }
+
         let root = self.applier.root();
         let listed = root.catalogue.groups.get(&group)?;
         let is_loaded = listed.keyspace.phase != Phase::Loading
@@ -341,7 +357,9 @@ impl StoreSource {
         if listed.keyspace.phase == Phase::Loading {
             return "the keyspace's restore had not finished".into();
         }
-        let (root, node) = (self.applier.root(), self.applier.store().identity().node);
+
+        let root = self.applier.root();
+        let node = self.applier.store().identity().node;
         match listed.placement.as_ref().filter(|placement| !placement.homes.contains(&node)) {
             Some(placement) => format!("its replicas are on {}", root.names_of(&placement.homes)),
             None => "the member's replica was incomplete".into(),
@@ -368,6 +386,7 @@ impl RestoreSource for StoreSource {
             // snapshot sends. The tree `BY_KEY_BUFFER` needs no view of its own, because the view
             // of `BY_KEY` includes its contents.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
+
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {
                 let mut loader = store.bulk_loader(group, kind);
@@ -427,6 +446,7 @@ pub(super) fn lock_member(
     if !disk.exists(&lock)? {
         return Ok(None);
     }
+
     match disk.lock(&lock) {
         Ok(lock) => Ok(Some(lock)),
         Err(StorageError::Locked { .. }) => Err(RestoreError::SourceInUse { path: path.into() }),
@@ -458,8 +478,10 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
         }
         error => RestoreError::Storage(error),
     };
+
     let options = StoreOptions::default();
     let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
+
     let report = store.verify()?;
     if let Some(problem) = report.problems.first() {
         probe("restore/damaged-store-refused");
@@ -472,8 +494,9 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
             "the store was never initialized: it has no default keyspace".into(),
         ));
     }
-    let (policy, cache_bytes) = (CheckpointPolicy::default(), options.cache_bytes as u64);
-    Applier::open(store, path.into(), 0, policy, cache_bytes).map_err(unsound)
+
+    let cache_bytes = options.cache_bytes as u64;
+    Applier::open(store, path.into(), 0, CheckpointPolicy::default(), cache_bytes).map_err(unsound)
 }
 
 fn find_wal(
@@ -505,6 +528,7 @@ pub(super) fn continues(log: &GroupLog, meta: &GroupMeta) -> bool {
     if meta.applied == log.start.0 {
         return meta.term == log.start.1;
     }
+
     let run = log.terms.iter().rfind(|(first, _)| *first <= meta.applied);
     (log.start.0..=log.last).contains(&meta.applied) && run.is_some_and(|run| run.1 == meta.term)
 }

@@ -41,9 +41,11 @@ impl Changes {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let mut frame = BytesMut::new();
+
         frame.put_slice(MAGIC);
         put_varint(&mut frame, FORMAT);
         put_frame(&mut out, &frame);
+
         for change in &self.changes {
             frame.clear();
             put_varint(&mut frame, change.revision as u64);
@@ -55,6 +57,8 @@ impl Changes {
             }
             put_frame(&mut out, &frame);
         }
+
+        // The last frame has the revision 0, which no change has.
         frame.clear();
         put_varint(&mut frame, 0);
         put_varint(&mut frame, self.changes.len() as u64);
@@ -66,6 +70,7 @@ impl Changes {
         put_varint(&mut frame, self.alive.len() as u64);
         self.alive.iter().for_each(|lease| put_zigzag(&mut frame, lease.0));
         put_frame(&mut out, &frame);
+
         out.freeze()
     }
 
@@ -74,18 +79,21 @@ impl Changes {
         let mut rest = BytesMut::from(&bytes[..]);
         let cut = DecodeError { what: "the end marker of the change list", offset: bytes.len() };
         let mut next = || split_frame(&mut rest, limits::FRAME_BYTES_MAX)?.ok_or(cut);
+
         let head = next()?;
         let r = &mut Reader::new(&head);
         let unknown = r.error("a change list in a supported format");
         if r.raw(MAGIC.len(), "magic")?[..] != MAGIC[..] || r.varint("format")? != FORMAT {
             return Err(unknown);
         }
+
         let mut found = Changes::default();
         loop {
             let frame = next()?;
             let r = &mut Reader::new(&frame);
             let unordered = r.error("revisions in ascending order");
             let revision = r.varint("revision")?;
+
             if revision == 0 {
                 let count = r.varint("count of changes")?;
                 found.leases = r.list(2, "leases", |r| {
@@ -93,6 +101,7 @@ impl Changes {
                 })?;
                 found.alive = r.list(1, "leases", |r| r.zigzag("lease").map(LeaseId))?;
                 r.finish()?;
+
                 let is_whole = count == found.changes.len() as u64;
                 if !rest.is_empty() {
                     let offset = bytes.len() - rest.len();
@@ -100,6 +109,7 @@ impl Changes {
                 }
                 return if is_whole { Ok(found) } else { Err(cut) };
             }
+
             let revision = i64::try_from(revision).map_err(|_| unordered)?;
             if found.changes.last().is_some_and(|last| last.revision >= revision) {
                 return Err(unordered);

@@ -51,6 +51,7 @@ impl Snapshot {
             );
             return Err(RestoreError::NoSource(why));
         }
+
         let bucket = bucket_of(group, "key");
         let mut chunks = LoadChunks {
             snapshot: self,
@@ -75,8 +76,11 @@ impl LoadChunks<'_> {
         if self.end.is_none() {
             return Ok(None);
         }
-        let (mut chunk, mut bytes) = (LoadChunk { number: self.number, ..LoadChunk::default() }, 0);
+
+        let mut chunk = LoadChunk { number: self.number, ..LoadChunk::default() };
         self.number += 1;
+
+        let mut bytes = 0;
         while let Some(version) =
             self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= CHUNK_BYTES)
         {
@@ -85,9 +89,12 @@ impl LoadChunks<'_> {
             chunk.versions.push(version);
             self.read_version()?;
         }
+
         if chunk.versions.is_empty() {
             chunk.leases.extend(std::iter::from_fn(|| self.leases.pop_first()).take(CHUNK_LEASES));
-            chunk.end = self.end.take_if(|_| chunk.leases.is_empty());
+            if chunk.leases.is_empty() {
+                chunk.end = self.end.take();
+            }
         }
         Ok(Some(chunk))
     }
@@ -103,6 +110,7 @@ impl LoadChunks<'_> {
             );
             return Err(RestoreError::NoSource(why));
         };
+
         let version = self.snapshot.version(&self.bucket, &key, value)?;
         let previous = std::mem::replace(&mut self.newest, version.revision.main);
         if let Some(until) = self.until.filter(|until| self.newest > *until) {
@@ -115,6 +123,7 @@ impl LoadChunks<'_> {
             }
             return Ok(());
         }
+
         if self.until.is_some() && !version.lease.is_none() {
             self.leases.entry(version.lease).or_insert(ENDED_LEASE_SECONDS);
         }

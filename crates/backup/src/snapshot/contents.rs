@@ -81,6 +81,7 @@ impl Contents {
             set(rows::TERM, self.term.0.to_be_bytes().to_vec());
             set(rows::CONF_STATE, rows::conf_state(&self.members));
         }
+
         let compacted = view.compact_revision();
         if compacted >= 0 {
             meta.insert(rows::SCHEDULED_COMPACT.to_vec(), rows::revision(compacted));
@@ -102,6 +103,7 @@ impl Contents {
         };
         let groups =
             applier.groups().filter(has).filter_map(|group| Some((group, applier.view(group)?)));
+
         let root = applier.root();
         let meta = applier.meta(GroupId::ROOT).expect("every member has group 1");
         Contents {

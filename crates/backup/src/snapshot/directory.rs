@@ -45,16 +45,19 @@ impl EtcdDirectory {
         let Source::Snapshot(mut state) = open(disk, &path)? else {
             return Err(RestoreError::NoSnapshot { path });
         };
+
         let WalSummary { metadata, last, term, last_change, members: added } =
             scan_wal(disk, wal_dir)?;
         let metadata = metadata.ok_or(RestoreError::NoSnapshot { path: wal_dir.into() })?;
         state.wal_term = Term(term);
         let is_fresh = last == added.len() as u64;
+
         let meta = state.rows("meta")?;
         let index = meta.get(rows::CONSISTENT_INDEX).and_then(|value| value[..].try_into().ok());
         let members = state.rows("members")?.into_values().map(|row| rows::to_member(&row));
         let members: Option<Vec<Member>> = members.collect();
         let members = members.ok_or_else(|| state.invalid_data("members", "a member record"))?;
+
         Ok(EtcdDirectory {
             cluster: ClusterId(metadata.cluster),
             node: NodeId(metadata.node),

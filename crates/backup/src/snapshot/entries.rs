@@ -109,6 +109,7 @@ impl Entries {
         let views = image.contents.groups.iter().enumerate();
         let views = views.map(|(at, (group, _))| (*group, Origin::View(at)));
         let exports = image.exports.keys().map(|group| (*group, Origin::Export(*group)));
+
         let mut buckets = Vec::new();
         for (group, origin) in views.chain(exports) {
             buckets.extend(BUCKETS.map(|bucket| (bucket_of(group, bucket), origin, bucket)));
@@ -116,6 +117,7 @@ impl Entries {
         if !image.manifest.is_empty() {
             buckets.push((manifest::BUCKET.into(), Origin::Manifest, manifest::BUCKET));
         }
+
         buckets.sort_by(|a, b| b.0.cmp(&a.0));
         Entries { image, buckets, open: None }
     }
@@ -127,6 +129,7 @@ impl Entries {
             Some(open) => open,
             None => self.open.insert(Open::new(&self.image, *origin, bucket)?),
         };
+
         let value = match open {
             Open::History(history) => history.next(key)?.map(Value::Version),
             Open::Rows(rows) => rows.next().map(|(row_key, value)| {

@@ -104,6 +104,7 @@ impl Entry {
             // the first member, which is in the database from the start.
             return self.index > 1;
         }
+
         let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|request| {
             matches!(&request.v2_method[..], b"QGET" | b"SYNC")
                 || &request.v2_method[..] == b"PUT" && request.v2_path.starts_with(b"/0/")
@@ -119,6 +120,7 @@ impl Entry {
             request.alarm.is_some_and(|alarm| alarm.action == 0)
                 || reads.iter().any(Option::is_some)
         });
+
         !(self.data.is_empty() || is_housekeeping || is_read)
     }
 }
@@ -138,16 +140,21 @@ pub(super) struct WalSummary {
 }
 
 pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummary, RestoreError> {
-    let (mut log, mut crc) = (WalSummary::default(), 0);
+    let mut log = WalSummary::default();
+    let mut crc = 0;
+
     for path in segments(&**disk, wal_dir)? {
         let file = disk.open(&path, OpenMode::Read)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_exact_at(&mut bytes, 0)?;
         let bytes = Bytes::from(bytes);
+
+        // etcd preallocates its segments, so a length of zero marks the end of the records.
         let mut at = 0;
         while let Some(head) = bytes[at..].first_chunk::<8>().filter(|head| **head != [0; 8]) {
             let damaged =
                 || StorageError::corrupt(&path, at as u64, "a WAL record", "invalid data");
+
             let length = u64::from_le_bytes(*head);
             // If the highest bit is set, the top byte holds the padding length.
             let padding = if length >> 63 == 1 { ((length >> 56) & 7) as usize } else { 0 };
@@ -156,6 +163,7 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
                 usize::try_from(length & ((1 << 56) - 1)).ok().and_then(|l| start.checked_add(l));
             let end = end.filter(|end| *end <= bytes.len()).ok_or_else(damaged)?;
             let record = Record::decode(bytes.slice(start..end)).map_err(|_| damaged())?;
+
             if record.kind == CRC {
                 // The CRC runs across all WAL files. Each file starts with a CRC record that holds
                 // the value reached at the end of the previous file.
@@ -166,17 +174,21 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
                     return Err(damaged().into());
                 }
             }
+
             match record.kind {
                 METADATA => log.metadata = Metadata::decode(record.data).ok(),
                 ENTRY => {
                     let entry = Entry::decode(record.data).map_err(|_| damaged())?;
-                    (log.last, log.term) = (entry.index, entry.term);
-                    log.last_change = match entry.may_change_state() {
-                        true => entry.index,
+                    log.last = entry.index;
+                    log.term = entry.term;
+                    log.last_change = if entry.may_change_state() {
+                        entry.index
+                    } else {
                         // This entry changes nothing, but it replaces any entries read earlier with
                         // the same or a higher index. So the last change is before this index.
-                        false => log.last_change.min(entry.index.saturating_sub(1)),
+                        log.last_change.min(entry.index.saturating_sub(1))
                     };
+
                     if entry.kind == 1 {
                         let change = ConfChange::decode(entry.data).map_err(|_| damaged())?;
                         log.members.extend(rows::to_member(&change.context));
@@ -184,6 +196,7 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
                 }
                 _ => {}
             }
+
             at = (end + padding).min(bytes.len());
         }
     }
@@ -198,6 +211,7 @@ pub(super) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, Stor
         let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
         numbers.is_some_and(|(sequence, index)| is_number(sequence) && is_number(index))
     };
+
     let names = if disk.exists(dir)? { disk.list(dir)? } else { Vec::new() };
     Ok(names.into_iter().filter(is_segment).map(|name| dir.join(name)).collect())
 }

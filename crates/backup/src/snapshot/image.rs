@@ -96,6 +96,7 @@ impl Image {
         let groups = &mut self.contents.groups;
         groups.insert(groups.partition_point(|(other, _)| *other < group), (group, view));
         self.contents.listed.insert(group, listed.keyspace.clone());
+
         let coverage = if confirmed { Coverage::Complete } else { Coverage::Unconfirmed };
         self.record(group, listed, coverage);
     }
@@ -134,6 +135,7 @@ impl Image {
     pub fn export_from_store(store: &StoreSource, group: GroupId) -> Option<Image> {
         let mut contents = Contents::of_store(store).ok()?;
         contents.groups = vec![(GroupId::ROOT, store.view(group)?)];
+
         let mut image = Image::from(contents);
         if let Some(listed) = store.applier().root().catalogue.groups.get(&group) {
             image.describe_export(listed);
@@ -156,10 +158,12 @@ impl Image {
             eligible
                 .max_by_key(|(_, store)| (store.log_position(group), Reverse(store.loss(group))))
         };
+
         let Some((first, base)) = newest(GroupId::ROOT, &|_| true) else {
             return Err(RestoreError::NoSource("no data directory was specified".into()));
         };
         base.check_initialized()?;
+
         let cluster = |store: &StoreSource| store.applier().store().identity().cluster;
         if let Some(other) = stores.iter().find(|store| cluster(store) != cluster(base)) {
             return Err(RestoreError::NoSource(format!(
@@ -171,10 +175,13 @@ impl Image {
                 cluster(other)
             )));
         }
+
+        // Take only the default keyspace from `base`. Another store may have a newer named one.
         let mut contents = Contents::from_applier(base.applier());
         contents.groups.truncate(1);
         contents.listed.clear();
         let mut image = Image::from(contents);
+
         let is_confirmed = |group, chosen: &StoreSource| {
             let holders = stores.iter().filter(|store| store.view(group).is_some());
             !chosen.is_behind(group) && chosen.meets_every_quorum(group, holders)
@@ -201,6 +208,7 @@ impl Image {
                 None => image.add_missing(group, listed, base.why_missing(listed)),
             }
         }
+
         // Give the snapshot the timestamp of the oldest store that contributed a keyspace.
         let times = origins.values().map(|at| stores[*at].timestamp().map(|time| time.unix_ms));
         image.unix_ms = times.min().flatten();

@@ -123,7 +123,9 @@ pub(super) fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
         None if row.is_unconfirmed => Coverage::Unconfirmed,
         None => Coverage::Complete,
     };
-    Some((group, Entry { info, replicas: Some(row.replicas).filter(|n| *n > 0), coverage }))
+
+    let replicas = (row.replicas > 0).then_some(row.replicas);
+    Some((group, Entry { info, replicas, coverage }))
 }
 
 /// Returns a copy of `head` with the time recorded in it. `head` is the start of a snapshot, at

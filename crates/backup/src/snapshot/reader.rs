@@ -55,12 +55,14 @@ pub fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreError> {
     let len = file.len()?;
     let has_sum = len % SECTOR_BYTES == SHA256_OUTPUT_LEN as u64;
     let bytes = if has_sum { len - SHA256_OUTPUT_LEN as u64 } else { len };
+
     let reader = bbolt::Reader::open(file.clone(), bytes).map_err(|error| match error {
         StorageError::Corrupt { offset: 0, .. } => RestoreError::NoSnapshot { path: path.into() },
         error => damaged(error),
     })?;
     let sum = Checksum { file: file.clone(), bytes, is_present: has_sum };
     let snapshot = Snapshot { reader, file, sum, etcd_wal: None, wal_term: Term::ZERO };
+
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
     }
@@ -84,13 +86,15 @@ impl Checksum {
         if !self.is_present {
             return Err(RestoreError::NoSum { path: self.file.path().to_path_buf() });
         }
+
         let mut stated = [0; SHA256_OUTPUT_LEN];
         self.file.read_exact_at(&mut stated, self.bytes)?;
         Ok(stated)
     }
 
     pub fn check(&self) -> Result<(), RestoreError> {
-        let (path, expected) = (self.file.path().to_path_buf(), self.stated()?);
+        let expected = self.stated()?;
+
         let mut sum = Context::new(&SHA256);
         let mut buffer = vec![0; READ_BYTES];
         let mut at = 0;
@@ -100,10 +104,13 @@ impl Checksum {
             sum.update(&buffer[..wanted]);
             at += wanted as u64;
         }
+
         let found = sum.finish();
         if found.as_ref() == expected {
             return Ok(());
         }
+
+        let path = self.file.path().to_path_buf();
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         Err(RestoreError::WrongSum { path, expected: hex(&expected), found: hex(found.as_ref()) })
     }
@@ -192,10 +199,13 @@ impl Snapshot {
         let bucket = |name: &str| bucket_of(group, name);
         let (compact_revision, compaction_pending) = self.compaction(group)?;
         let mut import = Import::new(store, group, compact_revision);
+
         // The compact revision can exceed the revision of the newest key version: before 3.4.34 and
         // 3.5.16, etcd's compaction also removed that version if it was a tombstone.
         let mut revision = self.history(&bucket("key"), &mut import)?.max(compact_revision);
-        let (mut new_leases, mut alive) = (Vec::new(), None);
+
+        let mut new_leases = Vec::new();
+        let mut alive = None;
         for changes in after {
             let changes = changes?;
             for change in changes.changes {
@@ -215,6 +225,7 @@ impl Snapshot {
             new_leases.extend(changes.leases);
             alive = Some(changes.alive);
         }
+
         let mut leases = self.leases(group)?;
         let mut known: BTreeSet<LeaseId> = leases.iter().map(|lease| lease.id).collect();
         for (id, ttl_seconds) in new_leases {
@@ -223,6 +234,7 @@ impl Snapshot {
             }
         }
         let alive = alive.map_or_else(|| known.clone(), |alive| alive.into_iter().collect());
+
         let alarms = self.rows(&bucket("alarm"))?.into_keys().filter_map(rows::to_alarm);
         let state = ImportedState {
             revision,
@@ -258,6 +270,7 @@ impl Snapshot {
         let Some(((main, sub, is_tombstone), row)) = found else {
             return Err(self.invalid_data(bucket, "a key-value record"));
         };
+
         let version = Version {
             revision: Revision::new(main, sub),
             create: row.create_revision,
@@ -314,6 +327,7 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
+
         // Warn if an earlier Quorate release wrote this snapshot. Detect that by ruling out the
         // other writers. etcd would have recorded its cluster version. This release would have
         // recorded the time or, in a snapshot of a single keyspace, a manifest.

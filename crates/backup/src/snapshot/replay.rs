@@ -99,6 +99,7 @@ impl Replay {
             return Err(snapshot
                 .invalid_data("meta", "a snapshot taken at or before the revision to restore"));
         }
+
         let bucket = bucket_of(group, "key");
         Ok(Replay {
             cursor: Some(snapshot.reader.bucket(bucket.as_bytes()).map_err(damaged)?),
@@ -123,6 +124,7 @@ impl Replay {
                 version
             }
         };
+
         if version.lease.is_none() || self.target.leases.contains_key(&version.lease) {
             self.orphans.remove(&version.key);
         } else {
@@ -134,7 +136,8 @@ impl Replay {
     fn next_later(&mut self) -> Result<Option<Version>, RestoreError> {
         let version = self.later.next().transpose()?;
         let is_next = match &version {
-            Some(it) => it.revision.main == self.revision + i64::from(it.revision.sub == 0),
+            // The first version of a revision has the sub-revision 0.
+            Some(next) => next.revision.main == self.revision + i64::from(next.revision.sub == 0),
             None => self.revision == self.target.revision,
         };
         if !is_next {
@@ -143,6 +146,7 @@ impl Replay {
                 "revision {missing} is missing from the backup"
             )));
         }
+
         match &version {
             Some(version) => self.revision = version.revision.main,
             None => {
@@ -160,6 +164,7 @@ impl Replay {
         while let Some(version) = self.next_version()? {
             import.push(&(&version).into())?;
         }
+
         let KeyspaceMeta { revision, compact_revision, leases, users } = self.target;
         let lease = |(id, ttl_seconds)| LeaseInfo { id, ttl_seconds, ..LeaseInfo::default() };
         Ok(import.finish(ImportedState {
@@ -176,8 +181,11 @@ impl Replay {
         if self.is_finished {
             return Ok(None);
         }
-        let (mut chunk, mut bytes) = (LoadChunk { number: self.chunks, ..LoadChunk::default() }, 0);
+
+        let mut chunk = LoadChunk { number: self.chunks, ..LoadChunk::default() };
         self.chunks += 1;
+
+        let mut bytes = 0;
         while bytes < CHUNK_BYTES
             && let Some(version) = self.next_version()?
         {
@@ -185,14 +193,16 @@ impl Replay {
             bytes += buggify::limit("restore-chunk", 0, CHUNK_BYTES / 3);
             chunk.versions.push(version);
         }
+
+        // The leases follow the versions, and the end gets a chunk of its own.
         if chunk.versions.is_empty() {
             let leases = std::iter::from_fn(|| self.target.leases.pop_first());
             chunk.leases.extend(leases.take(CHUNK_LEASES));
             self.is_finished = chunk.leases.is_empty();
         }
         if self.is_finished {
-            let KeyspaceMeta { compact_revision, users, .. } = &self.target;
-            let (compact_revision, users) = (*compact_revision, users.rows());
+            let compact_revision = self.target.compact_revision;
+            let users = self.target.users.rows();
             chunk.end = Some(End { compact_revision, skip_revisions, users });
         }
         Ok(Some(chunk))

@@ -71,13 +71,16 @@ pub fn restore_file(
         }
         Source::Snapshot(_) => None,
     };
-    let hash = match (source.sum().filter(|_| !options.skip_hash_check), options.background_hash) {
+
+    let sum = if options.skip_hash_check { None } else { source.sum() };
+    let hash = match (sum, options.background_hash) {
         (Some(sum), Some(start)) => Some(start(sum)),
         (Some(sum), None) => sum.check().map(|()| None)?,
         (None, _) => None,
     };
     let mut source = Hashed { source, hash };
     let report = restore_source(disk, &mut source, options, config);
+
     // Report a hash mismatch first, because it explains any other error.
     source.wait_for_hash()?;
     Ok(RestoreReport { replayed, ..report? })
@@ -120,6 +123,8 @@ pub fn restore_source(
         probe("restore/incomplete-source-allowed");
     }
     let warnings = source.warnings()?;
+
+    // Note what does not exist yet, so that a failure removes only what this restore has created.
     let member = config.data_dir.join("member");
     let (snap, lock) = (member.join("snap"), member.join("lock"));
     let wal = config.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
@@ -130,18 +135,21 @@ pub fn restore_source(
         }
     }
     let had_lock = disk.exists(&lock)?;
+
     let version = ClusterVersion::newest_unless(options.hold_cluster_version);
     let restored = restore_for(version, disk, source, config).inspect_err(|error| {
         let is_contended = matches!(error, RestoreError::Storage(StorageError::Locked { .. }));
         if !had_lock && !is_contended {
             let _ = disk.unlink(&lock);
         }
+
         // Remove children before their parents. A directory that is not empty is kept.
         new_dirs.sort_unstable_by(|a, b| b.cmp(a));
         for dir in new_dirs {
             let _ = disk.remove_dir(dir);
         }
     })?;
+
     Ok(RestoreReport {
         cluster: restored.cluster,
         keyspaces: summarize(source, restored.revisions)?,

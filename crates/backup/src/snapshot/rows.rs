@@ -188,6 +188,7 @@ pub(super) fn to_auth(
         Some(value) => u64::from_be_bytes(value[..].try_into().ok()?).max(1),
         None => 1,
     };
+
     let text = |bytes: Bytes| String::from_utf8(bytes.into()).ok();
     let user = |row: Bytes| {
         let row = UserRow::decode(row).ok()?;
@@ -195,6 +196,7 @@ pub(super) fn to_auth(
         let password = has_password.then_some(row.password);
         Some((text(row.name)?, password, row.roles.into_iter().collect()))
     };
+
     let permission = |row: PermissionRow| {
         let kind = match row.kind {
             0 => PermissionKind::Read,
@@ -202,17 +204,20 @@ pub(super) fn to_auth(
             2 => PermissionKind::ReadWrite,
             _ => return None,
         };
+
         // Convert a permission whose range starts at the empty key to one that starts at "\0". Keys
         // are never empty, so both ranges cover the same keys.
         let is_from_empty = row.key.is_empty() && !row.end.is_empty();
         let key = if is_from_empty { Bytes::from_static(b"\0") } else { row.key };
         Some(Permission { kind, range: KeyRange::new(key, row.end) })
     };
+
     let role = |row: Bytes| {
         let row = RoleRow::decode(row).ok()?;
         let permissions: Option<Vec<_>> = row.permissions.into_iter().map(permission).collect();
         Some((text(row.name)?, permissions?))
     };
+
     let users = users.into_iter().map(user).collect::<Option<_>>()?;
     let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
     Some(AuthState::from_parts(enabled, revision, users, roles))
@@ -221,14 +226,16 @@ pub(super) fn to_auth(
 pub(super) fn of_members(members: &[Member]) -> Rows {
     let row = |member: &Member| {
         let mut row = json!({ "id": member.id.0, "peerURLs": member.peer_urls });
-        let mut set = |name: &str, is_present: bool, value: Value| {
-            if is_present {
-                row[name] = value;
-            }
-        };
-        set("isLearner", member.is_learner, json!(true));
-        set("name", !member.name.is_empty(), json!(member.name));
-        set("clientURLs", !member.client_urls.is_empty(), json!(member.client_urls));
+        if member.is_learner {
+            row["isLearner"] = json!(true);
+        }
+        if !member.name.is_empty() {
+            row["name"] = json!(member.name);
+        }
+        if !member.client_urls.is_empty() {
+            row["clientURLs"] = json!(member.client_urls);
+        }
+
         (format!("{:x}", member.id.0).into_bytes(), row.to_string().into_bytes())
     };
     members.iter().map(row).collect()
@@ -240,6 +247,7 @@ pub(super) fn to_member(row: &[u8]) -> Option<Member> {
         let urls = row[name].as_array().into_iter().flatten();
         urls.filter_map(|url| url.as_str().map(str::to_string)).collect()
     };
+
     Some(Member {
         id: NodeId(row["id"].as_u64()?),
         name: row["name"].as_str().unwrap_or_default().to_string(),
@@ -259,6 +267,7 @@ pub(super) fn conf_state(members: &[Member]) -> Vec<u8> {
         let of_kind = members.iter().filter(move |member| member.is_learner == is_learner);
         of_kind.map(|member| member.id.0).collect::<Vec<u64>>()
     };
+
     let mut state = json!({ "voters": ids(false), "auto_leave": false });
     if members.iter().any(|member| member.is_learner) {
         state["learners"] = json!(ids(true));

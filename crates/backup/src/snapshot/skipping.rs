@@ -29,6 +29,7 @@ impl ChunkSkipper {
                 self.newest_marker = self.newest;
             }
         }
+
         let Some(end) = &mut chunk.end else { return vec![chunk] };
         let target = skip_target(self.newest, wall_ms, random);
 

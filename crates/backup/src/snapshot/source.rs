@@ -43,12 +43,14 @@ pub fn open_with(
             path.display()
         )));
     }
+
     let file = disk.open(path, OpenMode::Read)?;
     let mut head = [0; 64];
     file.read_at(&mut head, 0)?;
     if btree::format_of(&head).is_some() {
         return StoreSource::open_with(disk, path, wal).map(Source::Store);
     }
+
     if let WalSource::At(wal) = wal {
         return Err(RestoreError::NoSource(format!(
             "{} is not a Quorate store file, so it cannot be restored together with the WAL in {}",
@@ -56,6 +58,8 @@ pub fn open_with(
             wal.display()
         )));
     }
+
+    // A file without a checksum may be the database in one of etcd's data directories.
     let mut snapshot = open_snapshot(file)?;
     if *wal == WalSource::Beside && !snapshot.sum.is_present {
         let dir = path.parent().and_then(Path::parent).map(|member| member.join("wal"));

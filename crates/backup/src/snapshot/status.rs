@@ -23,6 +23,7 @@ impl Status {
     fn bucket(&mut self, name: &[u8]) {
         self.hash = crc32c::crc32c_append(self.hash, name);
     }
+
     fn entry(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) {
         self.hash = crc32c::crc32c_append(self.hash, key);
         self.hash = crc32c::crc32c_append(self.hash, value);
@@ -53,6 +54,7 @@ impl Status {
         let mut entries = Entries::new(Arc::new(Image::from(contents)));
         let mut writer = bbolt::Writer::measure();
         let (mut key, mut row) = (Vec::new(), Vec::new());
+
         while let Some(name) = entries.name().map(str::to_owned) {
             status.bucket(name.as_bytes());
             while let Next::Entry(value) = entries.next(&mut key)? {
@@ -63,6 +65,7 @@ impl Status {
             }
             writer.end_bucket(entries.end_bucket().as_bytes());
         }
+
         status.total_bytes = writer.finish().file_bytes();
         Ok(status)
     }

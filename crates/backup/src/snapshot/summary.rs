@@ -26,9 +26,11 @@ pub(super) fn summarize(
     source: &dyn RestoreSource,
     revisions: impl IntoIterator<Item = (GroupId, i64)>,
 ) -> Result<Vec<KeyspaceSummary>, RestoreError> {
-    let (mut listed, replicas) = (source.listed()?, source.replicas()?);
+    let mut listed = source.listed()?;
+    let replicas = source.replicas()?;
     let default = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
     listed.insert(GroupId::ROOT, default);
+
     let summary = |(group, revision)| KeyspaceSummary {
         group,
         info: listed.remove(&group).unwrap_or_else(|| unnamed(group)),
@@ -49,9 +51,11 @@ impl Snapshot {
             let revision = last.and_then(|(key, _)| rows::to_revision(&key));
             revisions.push((group, revision.map_or(1, |(main, ..)| main)));
         }
+
         let mut keyspaces = summarize(self, revisions)?;
         if let Some(exported) = self.manifest()?.0.remove(&GroupId::ROOT) {
-            (keyspaces[0].info, keyspaces[0].replicas) = (exported.info, exported.replicas);
+            keyspaces[0].info = exported.info;
+            keyspaces[0].replicas = exported.replicas;
         }
         Ok(keyspaces)
     }

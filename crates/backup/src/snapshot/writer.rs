@@ -101,6 +101,7 @@ impl SnapshotWriter {
                     None => chunk,
                 }));
             }
+
             match self.entries.next(&mut self.key)? {
                 Next::Entry(value) => {
                     self.writer.put(&self.key, value.size(), |out| value.put(out));
@@ -127,7 +128,9 @@ impl SnapshotWriter {
     /// file's length.
     pub fn write_file(mut self, disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
         let file = disk.open(path, OpenMode::CreateNew)?;
-        let (mut at, mut sum) = (0, SnapshotHasher::default());
+        let mut at = 0;
+        let mut sum = SnapshotHasher::default();
+
         loop {
             match self.advance(usize::MAX)? {
                 Progress::Working => {}
@@ -139,9 +142,11 @@ impl SnapshotWriter {
                 Progress::End => break,
             }
         }
+
         let sum = sum.finish();
         file.write_at(&[&sum], at)?;
         at += sum.len() as u64;
+
         file.sync_data()?;
         disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
         Ok(at)

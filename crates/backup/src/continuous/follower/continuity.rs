@@ -1,7 +1,7 @@
 //! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
 //! a stored HashKV result that the next connection uses for this check.
 
-use super::Follower;
+use super::{Follower, Progress};
 use crate::continuous::format::{Anchor, DEFAULT, KeyspaceState};
 use quorate_etcd_api::follower::Stop;
 use quorate_etcd_api::follower::continuity::{self, Comparison};
@@ -42,9 +42,10 @@ impl Follower<'_> {
                         .to_string(),
                 ));
             }
+
             let (known, found) = (&journal.state.members, &probe.members);
-            if !known.is_empty() && !found.is_empty() && !found.iter().any(|it| known.contains(it))
-            {
+            let is_comparable = !known.is_empty() && !found.is_empty();
+            if is_comparable && !found.iter().any(|member| known.contains(member)) {
                 probes::probe("backup/all-directories-new");
                 return Err(Stop::Diverged("all members have new data directories".to_string()));
             }
@@ -75,6 +76,7 @@ impl Follower<'_> {
     pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
         let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
         let mut watch = self.source.watch(anchor.revision + 1).await?;
+
         let is_unhashed = anchor.is_unhashed || self.source.is_too_large_to_hash().await?;
         let hash = if is_unhashed { None } else { self.source.hash(anchor.revision).await? };
         match hash {
@@ -145,6 +147,7 @@ impl Follower<'_> {
     ) -> Result<Watch, Stop> {
         let watch = self.source.watch(server_revision + 1).await?;
         self.check_without_hash(stored).await?;
+
         if stored.base.is_some() {
             probes::probe("backup/chain-replaced");
             self.shared.log(&format!(
@@ -153,6 +156,7 @@ impl Follower<'_> {
                 self.name, stored.revision
             ));
         }
+
         self.shared.journal(|journal, now| {
             if let Some(liveness) = journal.liveness.get_mut(&self.id) {
                 liveness.problem.get_or_insert_with(|| {
@@ -163,6 +167,7 @@ impl Follower<'_> {
                 journal.stall_one(self.id, now);
             }
         });
+
         self.update(|progress| {
             progress.chain = self.shared.entropy.u64();
             progress.position.revision = server_revision;
@@ -179,6 +184,7 @@ impl Follower<'_> {
             probes::probe("backup/witness-missing");
             return Err(self.diverged("the cluster is missing a write that the backup has", stored));
         }
+
         let Some(anchor) = stored.anchor.filter(|it| it.log_index > 0) else { return Ok(()) };
         let earlier = LogPosition { term: anchor.log_term, index: anchor.log_index };
         if self.source.protocol == Protocol::Etcd
@@ -194,35 +200,12 @@ impl Follower<'_> {
     pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
         let clock = &*self.shared.clock;
         loop {
-            self.wait(|progress| {
-                let is_outdated = |anchor: Anchor| {
-                    // The stored hash is useful only while the server can hash the same revision
-                    // again. The server refuses to hash a revision at or below its compact
-                    // revision, unless that is its newest revision. So once the hashed revision is
-                    // compacted, replace the stored hash after the next write.
-                    let is_unusable = anchor.revision <= progress.compact_revision;
-                    if buggify::limit(
-                        "backup-anchor",
-                        false,
-                        progress.position.revision - anchor.revision > 8,
-                    ) {
-                        return true;
-                    }
-                    let age_max = if anchor.is_unhashed {
-                        UNHASHED_ANCHOR_REVISIONS
-                    } else {
-                        ANCHOR_REVISIONS
-                    };
-                    progress.position.revision - anchor.revision
-                        > if is_unusable { 0 } else { age_max }
-                };
-                let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
-                is_due && !progress.position.is_behind()
-            })
-            .await;
+            self.wait(needs_anchor).await;
+
             let permit = self.shared.hash_permits.acquire().await;
-            let (began, (revision, digest)) =
-                (clock.now(), self.get(|progress| (progress.position.revision, progress.digest)));
+            let began = clock.now();
+            let (revision, digest) =
+                self.get(|progress| (progress.position.revision, progress.digest));
             let is_unhashed = self.source.is_too_large_to_hash().await?;
             let hash = if is_unhashed {
                 let head = self.source.probe(&Known::default()).await?;
@@ -237,10 +220,12 @@ impl Follower<'_> {
                 self.source.hash(revision).await.ok().flatten()
             };
             drop(permit);
+
             let LogPosition { term: log_term, index: log_index } = match self.source.protocol {
                 Protocol::Etcd => self.source.log_position().await?,
                 _ => LogPosition::default(),
             };
+
             // Check separately whether `revision` is the server's compact revision, because the
             // HashKV response can be misleading. If asked to hash its compact revision, etcd
             // returns a result that it cached during that compaction, and that result reports the
@@ -263,6 +248,7 @@ impl Follower<'_> {
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });
             self.probe_now.notify_one();
+
             // HashKV reads the whole keyspace. To limit the load on the server, extend the pause
             // before the next request by 20 times the duration of this one.
             let pause = if hash.is_some() { POLL_INTERVAL } else { DETAILS_INTERVAL * 4 };
@@ -271,4 +257,30 @@ impl Follower<'_> {
             self.shared.sleep(pause + throttle).await;
         }
     }
+}
+
+/// Returns whether a new anchor is due, and the backup has caught up with the server.
+fn needs_anchor(progress: &Progress) -> bool {
+    let is_outdated = |anchor: Anchor| {
+        let age = progress.position.revision - anchor.revision;
+        if buggify::limit("backup-anchor", false, age > 8) {
+            return true;
+        }
+
+        // The stored hash is useful only while the server can hash the same revision again. The server
+        // refuses to hash a revision at or below its compact revision, unless that is its newest
+        // revision. So once the hashed revision is compacted, replace the stored hash after the next
+        // write.
+        let age_max = if anchor.revision <= progress.compact_revision {
+            0
+        } else if anchor.is_unhashed {
+            UNHASHED_ANCHOR_REVISIONS
+        } else {
+            ANCHOR_REVISIONS
+        };
+        age > age_max
+    };
+
+    let is_due = progress.is_anchor_due || progress.anchor.is_some_and(is_outdated);
+    is_due && !progress.position.is_behind()
 }

@@ -3,11 +3,11 @@
 
 use super::ATTEMPTS;
 use crate::continuous::follower::RETRY_INTERVAL;
-use crate::continuous::format::compress;
-use crate::continuous::journal::{KeyspaceStatus, Status};
-use crate::continuous::shared::{Shared, TICK};
+use crate::continuous::format::{Heartbeat, compress};
+use crate::continuous::journal::{KeyspaceStatus, Now, Status};
+use crate::continuous::shared::{Inner, Shared, TICK};
 use crate::continuous::{Error, lock, millis, prune};
-use quorate_engine::io::until;
+use quorate_engine::io::{Mono, until};
 use quorate_raft::buggify;
 use quorate_raft::probes::probe;
 use std::convert::Infallible;
@@ -24,34 +24,13 @@ impl Shared {
     /// Writes segments and heartbeats as they become due. Returns only with `Options::once`, when
     /// the object store keeps failing.
     pub(super) async fn keep_writing(&self) -> Error {
-        let (mut written, mut failures) = (self.clock.now(), 0);
+        let mut written = self.clock.now();
+        let mut failures = 0;
+
         loop {
             self.sleep(TICK).await;
-            let heartbeat = self.with(|inner, now| {
-                if !inner.outbox.is_empty() || inner.is_verifying(now) {
-                    return None;
-                }
-                let is_full = inner.is_buffer_full();
-                let journal = inner.journal.as_mut()?;
-                journal.expire(now);
-                let (waited, is_ahead) = (now.mono - written, journal.is_ahead_of(now));
-                let is_due = journal.pending_bytes >= SEGMENT_BYTES
-                    || is_full
-                    || is_ahead
-                    || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag);
-                let is_due = is_due
-                    || buggify::limit("backup-segment", false, journal.pending_bytes >= 4 << 10);
-                if is_due && journal.has_pending() {
-                    inner.outbox.push_back(Arc::new(journal.seal(now)));
-                } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {
-                    debug_assert!(inner.outbox.is_empty(), "a heartbeat overtakes a segment");
-                    return journal.heartbeat(now);
-                }
-                if is_ahead {
-                    journal.restart(self.entropy.u64(), now);
-                }
-                None
-            });
+            let heartbeat = self.with(|inner, now| self.prepare_write(inner, written, now));
+
             let began = self.clock.now();
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
@@ -72,6 +51,7 @@ impl Shared {
                     self.write_outbox().await
                 }
             };
+
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if let Err(error) = result {
                 probe("backup/write-retried");
@@ -84,6 +64,43 @@ impl Shared {
         }
     }
 
+    /// Queues a segment in the outbox if one is due, or else returns a heartbeat if one is due (see
+    /// `Journal::heartbeat`). `written` is when the last write began.
+    fn prepare_write(
+        &self,
+        inner: &mut Inner,
+        written: Mono,
+        now: Now,
+    ) -> Option<(String, Heartbeat, Option<u64>)> {
+        if !inner.outbox.is_empty() || inner.is_verifying(now) {
+            return None;
+        }
+
+        let is_full = inner.is_buffer_full();
+        let journal = inner.journal.as_mut()?;
+        journal.expire(now);
+
+        let waited = now.mono - written;
+        let is_ahead = journal.is_ahead_of(now);
+        let is_due = journal.pending_bytes >= SEGMENT_BYTES
+            || is_full
+            || is_ahead
+            || !inner.is_finishing && (journal.is_urgent || waited >= self.options.lag)
+            || buggify::limit("backup-segment", false, journal.pending_bytes >= 4 << 10);
+        if is_due && journal.has_pending() {
+            inner.outbox.push_back(Arc::new(journal.seal(now)));
+        } else if !is_ahead && is_due && waited >= self.options.lag.max(STATUS_INTERVAL) {
+            debug_assert!(inner.outbox.is_empty(), "a heartbeat overtakes a segment");
+            return journal.heartbeat(now);
+        }
+
+        // The clock has been set back, and the timestamps of one run never decrease.
+        if is_ahead {
+            journal.restart(self.entropy.u64(), now);
+        }
+        None
+    }
+
     async fn write_outbox(&self) -> Result<(), Error> {
         while let Some(sealed) = self.with(|inner, _| inner.outbox.front().cloned()) {
             self.location.put(&sealed.object, compress(&sealed.segment).await).await?;
@@ -92,6 +109,7 @@ impl Shared {
                 inner.written_revisions.clone_from(&sealed.revisions);
                 inner.covered_ms = sealed.covered_ms.unwrap_or(inner.covered_ms);
             });
+
             if sealed.allows_pruning {
                 self.prune_due.notify_one();
             }
@@ -115,8 +133,10 @@ impl Shared {
         loop {
             let interval = self.options.keep.clamp(STATUS_INTERVAL * 5, PRUNE_INTERVAL);
             until(&*self.clock, self.clock.now() + interval, self.prune_due.notified()).await;
+
             let began = self.clock.now();
             self.prune().await;
+
             // Each pass lists every object in the backup, which can be expensive. To limit the
             // load, pause for 10 times as long as the pass took.
             self.sleep(STATUS_INTERVAL + (self.clock.now() - began) * 10).await;
@@ -131,6 +151,7 @@ impl Shared {
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
+
         // Compute the start of the retention period. If `keep` is zero, it must be later than the
         // start of every segment. A new segment's timestamp can be 1 ms ahead of the clock, so add
         // 2 ms.
@@ -145,6 +166,7 @@ impl Shared {
                  space: {error}"
             ));
         }
+
         let logged = std::mem::replace(&mut lock(&self.inner).kept_histories, kept.clone());
         for history in kept.difference(&logged) {
             self.log(&format!(
@@ -167,10 +189,12 @@ impl Shared {
             let mut status = Status { covered_ms, prune_failures, ..Status::default() };
             let Some(journal) = &mut inner.journal else { return status };
             journal.expire(now);
+
             let oldest = inner.outbox.front().map(|sealed| sealed.since).or(journal.pending_since);
             status.lag = oldest.map_or(Duration::ZERO, |since| now.mono - since);
             status.alive_ms =
                 journal.liveness.values().map(|follower| follower.confirmed_ms).max().unwrap_or(0);
+
             for (id, keyspace) in &journal.state.keyspaces {
                 status.keyspaces.push(KeyspaceStatus {
                     name: keyspace.settings.name.clone(),
@@ -180,6 +204,7 @@ impl Shared {
             }
             status
         });
+
         self.observer.status(&status);
     }
 }
