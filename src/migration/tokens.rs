@@ -72,6 +72,7 @@ pub(crate) fn known_login(node: &NodeHandle, token: &str) -> Option<Login> {
     };
     let mut login = node.known_token(token).or_else(of_administrator)?;
 
+    // A JWT carries its own auth revision and expiry time.
     let Some(claims) = claims(token) else { return Some(login) };
     login.caller.auth_revision = claims["revision"].as_f64()? as u64;
     let has_expired = claims["exp"].as_f64().is_some_and(|end| end * 1e3 <= node.wall_ms() as f64);
@@ -92,11 +93,16 @@ async fn in_turn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 ) -> Option<T> {
     let following = SourceState::of(node).ok()?;
     let turn = turns(&following).0.clone().acquire_owned().await;
-    let migration =
-        node.view().source().cloned().filter(|_| !following.is_unreachable.load(Relaxed))?;
-    let link =
-        until(&**node.clock(), node.now() + CONNECT_TIMEOUT, following.link(node, &migration));
-    let work = work(link.await?.ok()?);
+
+    let migration = node.view().source().cloned()?;
+    if following.is_unreachable.load(Relaxed) {
+        return None;
+    }
+    let deadline = node.now() + CONNECT_TIMEOUT;
+    let link = until(&**node.clock(), deadline, following.link(node, &migration)).await?.ok()?;
+
+    // A task of its own keeps the turn if the caller is canceled.
+    let work = work(link);
     let (sender, outcome) = tokio::sync::oneshot::channel();
     node.spawn("source-token", async move {
         _ = sender.send(work.await);
@@ -113,8 +119,10 @@ pub(crate) async fn log_in(
     let mut unrecorded = None;
     // A change of users refuses the step, and only a recorded token outlasts the switch.
     for _ in 0..ATTEMPTS {
-        let migration = node.view().source().cloned().filter(|_| shares_tokens(node));
-        let Some(migration) = migration else { return Ok(None) };
+        let Some(migration) = node.view().source().cloned() else { return Ok(None) };
+        if !shares_tokens(node) {
+            return Ok(None);
+        }
 
         let user = request.name.clone();
         let request = request.clone();
@@ -139,25 +147,28 @@ pub(crate) async fn log_in(
     }
 
     // `identify` will ask for it.
-    Ok(unrecorded.filter(|_| shares_tokens(node)))
+    Ok(if shares_tokens(node) { unrecorded } else { None })
 }
 
 /// Returns the login for a token that the keyspace has not issued.
 pub(crate) async fn identify(node: &NodeHandle, token: &str) -> Result<Login, ApiError> {
     node.read_barrier().await?;
+
     let is_plausible = token.len() <= TOKEN_BYTES_MAX && without_mark(token) == token;
     for _ in 0..ATTEMPTS {
         if known_login(node, token).is_some() || !is_plausible || !shares_tokens(node) {
             break;
         }
-        let adopt = |link| adopt(node.clone(), link, token.to_string());
+
         // Without the source, the client logs in again, and gets a token of the keyspace.
-        if in_turn(node, |state| &state.identifications, adopt).await
-            != Some(Err(ApiError::Superseded))
-        {
+        let adopt = |link| adopt(node.clone(), link, token.to_string());
+        let outcome = in_turn(node, |state| &state.identifications, adopt).await;
+        let have_users_changed = outcome == Some(Err(ApiError::Superseded));
+        if !have_users_changed {
             break;
         }
     }
+
     known_login(node, token).ok_or(ApiError::InvalidAuthToken)
 }
 
@@ -180,19 +191,27 @@ async fn adopt(node: NodeHandle, link: Arc<Link>, token: String) -> Result<(), A
     let (is_admin, name) = asked.await.map_err(|_| ApiError::InvalidAuthToken)?;
     probe("migration/token-identified");
 
-    {
-        let mut recent = lock(&following.recent_users);
-        recent.retain(|user| *user != name);
-        recent.insert(0, name.clone());
-        recent.truncate(RECENT_USERS_MAX);
-    }
+    remember_user(&following, &name);
 
     let token = if is_admin { lapsing } else { token };
-    node.propose_step(
-        migration.id,
-        Step::Token { user_steps: migration.user_steps, token, user: name },
-    )
-    .await
+    let step = Step::Token { user_steps: migration.user_steps, token, user: name };
+    node.propose_step(migration.id, step).await
+}
+
+/// Makes `name` the first user that is tried for the next token.
+fn remember_user(following: &SourceState, name: &str) {
+    let mut recent = lock(&following.recent_users);
+    recent.retain(|user| user != name);
+    recent.insert(0, name.to_string());
+    recent.truncate(RECENT_USERS_MAX);
+}
+
+fn invalid_token() -> Status {
+    ApiError::InvalidAuthToken.into()
+}
+
+fn header(text: &str) -> Result<HeaderValue, Status> {
+    HeaderValue::from_str(text).map_err(|_| invalid_token())
 }
 
 /// Returns whether a call has passed the source's permission check.
@@ -204,76 +223,122 @@ fn is_permitted<T>(outcome: Result<T, Status>) -> Result<bool, Status> {
     }
 }
 
-/// Returns whether the token is an administrator's, and the user as whom it is to act.
+/// Returns whether the token is an administrator's, and the user as whom it is to act. The `recent`
+/// users are tried first.
 async fn owner(
     link: &Link,
     token: &str,
     users: &AuthState,
-    mut names: Vec<String>,
+    recent: Vec<String>,
 ) -> Result<(bool, String), Status> {
-    let invalid = || Status::from(ApiError::InvalidAuthToken);
-    let header = |text: &str| HeaderValue::from_str(text).map_err(|_| invalid());
-
-    // etcd lets an outdated JWT administer, even if its user has a new password.
     let claims = claims(token);
-    let revision = claims.as_ref().and_then(|claims| claims["revision"].as_f64());
+    match &claims {
+        Some(claims) => check_auth_revision(claims, users)?,
+        None => check_log_index(link, token).await?,
+    }
+
+    let bearer = connection_with(link, token).await?;
+    let is_admin = is_administrator(&bearer).await?;
+
+    // The source has accepted the token, so a JWT's claims can now be believed.
+    let name = match claims {
+        Some(claims) => claims["username"].as_str().ok_or_else(invalid_token)?.to_string(),
+        None if is_admin => ROOT.to_string(),
+        None => find_user(&bearer, users, recent).await?,
+    };
+    Ok((is_admin, name))
+}
+
+/// Refuses a JWT from before the last change of users. etcd would let it administer, even if its user
+/// has a new password.
+fn check_auth_revision(claims: &Value, users: &AuthState) -> Result<(), Status> {
+    let revision = claims["revision"].as_f64();
     if revision.is_some_and(|revision| (revision as u64) < users.revision()) {
-        return Err(invalid());
+        return Err(invalid_token());
+    }
+    Ok(())
+}
+
+/// Refuses a simple token whose index etcd's log has not reached. etcd would wait for that index.
+async fn check_log_index(link: &Link, token: &str) -> Result<(), Status> {
+    if link.source.protocol != Protocol::Etcd {
+        return Ok(());
     }
 
-    if claims.is_none() && link.source.protocol == Protocol::Etcd {
-        let index = token.split_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
-        // etcd would wait for a later index.
-        if index.ok_or_else(invalid)? > link.source.log_position().await?.index {
-            return Err(invalid());
-        }
+    let index = token.split_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
+    let index = index.ok_or_else(invalid_token)?;
+    if index > link.source.log_position().await?.index {
+        return Err(invalid_token());
     }
+    Ok(())
+}
 
+/// Returns a connection to the source's keyspace that sends `token` instead of the follower's own.
+async fn connection_with(link: &Link, token: &str) -> Result<Connection, Status> {
     let connection =
         link.keyspace.call(link.source.timeout, |connection| async { Ok(connection) }).await?;
+
     let mut bearer = connection.with_header("token", header(token)?);
     if !link.access.keyspace.is_empty() {
         bearer = bearer.with_header(KEYSPACE_HEADER, header(&link.access.keyspace)?);
     }
+    Ok(bearer)
+}
 
+/// Returns whether the source accepts the token of `bearer` as an administrator's.
+async fn is_administrator(bearer: &Connection) -> Result<bool, Status> {
+    // Only an administrator may ask for a hash, and that of a future revision costs nothing.
     let future_hash = etcd::HashKvRequest { revision: i64::MAX };
-    let is_admin = is_permitted(MaintenanceClient::new(bearer.clone()).hash_kv(future_hash).await)?;
-    // If auth has just been disabled, or a proxy logs in by itself, any token passes.
-    let mut forger = MaintenanceClient::new(bearer.clone().with_header("token", header("none")?));
-    if is_admin && !forger.hash_kv(future_hash).await.is_err_and(|status| needs_new_token(&status))
-    {
-        return Err(invalid());
-    } else if let Some(claims) = claims {
-        return Ok((is_admin, claims["username"].as_str().ok_or_else(invalid)?.to_string()));
-    } else if is_admin {
-        return Ok((true, ROOT.to_string()));
+    if !is_permitted(MaintenanceClient::new(bearer.clone()).hash_kv(future_hash).await)? {
+        return Ok(false);
     }
 
+    // If auth has just been disabled, or a proxy logs in by itself, any token passes.
+    let forged = bearer.clone().with_header("token", header("none")?);
+    match MaintenanceClient::new(forged).hash_kv(future_hash).await {
+        Err(status) if needs_new_token(&status) => Ok(true),
+        _ => Err(invalid_token()),
+    }
+}
+
+/// Returns the user whose token `bearer` sends, which is not an administrator.
+async fn find_user(
+    bearer: &Connection,
+    users: &AuthState,
+    recent: Vec<String>,
+) -> Result<String, Status> {
     // While they have an alarm, etcd 3.4 and 3.5 show every user to everybody. Then this fails.
     let control = || is_user(bearer.clone(), users, "");
     control().await?;
 
+    let mut names = recent;
     names.extend(users.users().map(|(name, _)| name.clone()));
     names.retain(|name| users.user(name).is_some_and(|user| !user.has_role(ROOT)));
+
+    // The first names are the most likely, so the batches begin with one name and then double.
     let mut untried = &names[..];
     let mut count = 1;
     let serial = Arc::default();
     while !untried.is_empty() {
-        let batch;
-        (batch, untried) = untried.split_at(untried.len().min(count));
+        let (batch, rest) = untried.split_at(untried.len().min(count));
         let calls = batch.iter().map(|name| {
             serially_if_refused(Arc::clone(&serial), || is_user(bearer.clone(), users, name))
         });
         let found = try_join_all(calls).await?;
+
         if let Some(at) = found.iter().position(|is_user| *is_user) {
+            // An alarm may have been raised since the first control.
             control().await?;
-            return Ok((false, batch[at].clone()));
+            return Ok(batch[at].clone());
         }
+
+        untried = rest;
         count = CALLS_MAX.min(count * 2);
     }
-    Err(invalid())
+    Err(invalid_token())
 }
 
+/// Returns whether `bearer` sends the token of the user `name`. It must not be an administrator's.
 async fn is_user(bearer: Connection, users: &AuthState, name: &str) -> Result<bool, Status> {
     // A read of one of the user's keys rules most users out, and adds nothing to etcd's log.
     let roles = users.user(name).into_iter().flat_map(|user| &user.roles);
@@ -288,7 +353,7 @@ async fn is_user(bearer: Connection, users: &AuthState, name: &str) -> Result<bo
             return Ok(false);
         }
     }
-    is_permitted(
-        AuthClient::new(bearer).user_get(etcd::AuthUserGetRequest { name: name.into() }).await,
-    )
+
+    let request = etcd::AuthUserGetRequest { name: name.into() };
+    is_permitted(AuthClient::new(bearer).user_get(request).await)
 }
