@@ -59,7 +59,6 @@ impl Image {
     /// Records in the manifest that this snapshot holds only the default keyspace. Such a snapshot
     /// has no timestamp. Without a manifest either, readers would mistake it for a whole-cluster
     /// snapshot from an earlier release.
-    #[doc(hidden)]
     pub fn describe_default_export(&mut self) {
         self.record_default(Coverage::Complete);
     }
@@ -70,7 +69,6 @@ impl Image {
     }
 
     /// Records that the keyspace of an export may be out of date.
-    #[doc(hidden)]
     pub fn mark_export_unconfirmed(&mut self) {
         if let Some(entry) = self.manifest.0.get_mut(&GroupId::ROOT) {
             entry.coverage = Coverage::Unconfirmed;
@@ -98,6 +96,7 @@ impl Image {
         let groups = &mut self.contents.groups;
         groups.insert(groups.partition_point(|(other, _)| *other < group), (group, view));
         self.contents.listed.insert(group, listed.keyspace.clone());
+
         let coverage = if confirmed { Coverage::Complete } else { Coverage::Unconfirmed };
         self.record(group, listed, coverage);
     }
@@ -136,6 +135,7 @@ impl Image {
     pub fn export_from_store(store: &StoreSource, group: GroupId) -> Option<Image> {
         let mut contents = Contents::of_store(store).ok()?;
         contents.groups = vec![(GroupId::ROOT, store.view(group)?)];
+
         let mut image = Image::from(contents);
         if let Some(listed) = store.applier().root().catalogue.groups.get(&group) {
             image.describe_export(listed);
@@ -158,10 +158,12 @@ impl Image {
             eligible
                 .max_by_key(|(_, store)| (store.log_position(group), Reverse(store.loss(group))))
         };
+
         let Some((first, base)) = newest(GroupId::ROOT, &|_| true) else {
             return Err(RestoreError::NoSource("no data directory was specified".into()));
         };
         base.check_initialized()?;
+
         let cluster = |store: &StoreSource| store.applier().store().identity().cluster;
         if let Some(other) = stores.iter().find(|store| cluster(store) != cluster(base)) {
             return Err(RestoreError::NoSource(format!(
@@ -173,10 +175,13 @@ impl Image {
                 cluster(other)
             )));
         }
+
+        // Take only the default keyspace from `base`. Another store may have a newer named one.
         let mut contents = Contents::from_applier(base.applier());
         contents.groups.truncate(1);
         contents.listed.clear();
         let mut image = Image::from(contents);
+
         let is_confirmed = |group, chosen: &StoreSource| {
             let holders = stores.iter().filter(|store| store.view(group).is_some());
             !chosen.is_behind(group) && chosen.meets_every_quorum(group, holders)
@@ -203,6 +208,7 @@ impl Image {
                 None => image.add_missing(group, listed, base.why_missing(listed)),
             }
         }
+
         // Give the snapshot the timestamp of the oldest store that contributed a keyspace.
         let times = origins.values().map(|at| stores[*at].timestamp().map(|time| time.unix_ms));
         image.unix_ms = times.min().flatten();

@@ -13,7 +13,7 @@ use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
 /// With this before the name in the keyspace header, an administrator of the default keyspace acts as
-/// the root user of a named one. Releases before 0.4 find no such keyspace.
+/// the root user of a named one.
 pub const AS_ROOT_OF: &str = "root@";
 
 /// Opens a follower's connections to a cluster. Errors are messages for the operator.
@@ -69,7 +69,6 @@ impl Connection {
     }
 
     /// Returns a connection that passes the body of each response through `wrap`.
-    #[doc(hidden)]
     pub fn map_bodies(
         self,
         wrap: impl Fn(Body) -> Body + Clone + Send + Sync + 'static,
@@ -130,10 +129,6 @@ impl Client {
     pub fn as_root_of(&self, keyspace: &str) -> Option<Client> {
         let delegation = HeaderValue::try_from(format!("{AS_ROOT_OF}{keyspace}")).ok()?;
         Some(Client { delegation: Some(delegation), ..self.clone() })
-    }
-
-    pub fn is_delegated(&self) -> bool {
-        self.delegation.is_some()
     }
 
     /// Returns the current connection and its generation number, connecting first if there is none.
@@ -212,7 +207,6 @@ fn is_overload(status: &Status) -> bool {
 
 /// Makes one of many concurrent calls. They retry at the same moments and can crowd each other out
 /// every time, so those that remain refused are repeated one at a time, by holding `turn`.
-#[doc(hidden)]
 pub async fn serially_if_refused<T, F>(
     turn: Arc<tokio::sync::Mutex<()>>,
     call: impl Fn() -> F,

@@ -12,8 +12,10 @@ use crate::proto::quorate::keyspaces_client::KeyspacesClient;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_kv::auth::AuthState;
-use quorate_kv::types::ApiError;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_kv::types::load::Version;
 use quorate_kv::types::migration::LogPosition;
+use quorate_kv::types::{ApiError, LeaseId, Revision};
 use quorate_raft::buggify;
 use quorate_raft::probes;
 use std::collections::BTreeMap;
@@ -26,14 +28,11 @@ use tonic::{Code, Status, Streaming};
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// etcd's API needs one call for each lease, user or role. This many run at once.
 pub const CALLS_MAX: usize = 64;
-/// etcd sorts all its leases to list them, so each lease delays the next listing by this much.
-pub const PAUSE_PER_LEASE: Duration = Duration::from_micros(100);
 /// The largest store of which etcd is asked for a hash while it accepts writes.
 const HASHED_BYTES_MAX: i64 = 16 << 20;
 pub(super) const ALL_KEYS: Bytes = Bytes::from_static(b"\0");
 
 /// Calls a unary or server-streaming RPC through `Client::call`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! rpc {
     ($client:expr, $timeout:expr, $Service:ident . $method:ident($request:expr)) => {{
@@ -50,13 +49,9 @@ pub use rpc;
 pub enum Protocol {
     /// Quorate's `Keyspaces.Probe` and `Keyspaces.Follow` RPCs.
     Native,
-    /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
-    /// `Keyspaces.Follow`.
+    /// etcd's API. It is also used for a Quorate server whose `Keyspaces` service is not available, as
+    /// on a connection that is restricted to a named keyspace.
     Etcd,
-    /// Takes snapshots only. This is for a suspended keyspace on a Quorate server that lacks
-    /// `Keyspaces.Probe`. Such a keyspace refuses reads but can be exported. It cannot change, so
-    /// one snapshot is a complete copy.
-    Frozen,
 }
 
 #[derive(Clone)]
@@ -112,6 +107,13 @@ pub struct Probe {
     pub leases_revision: Option<i64>,
 }
 
+impl Probe {
+    /// Returns the digest of the source's leases, if this probe has listed them.
+    pub fn leases_digest(&self) -> Option<u64> {
+        self.leases.as_ref().map(|(digest, _)| *digest)
+    }
+}
+
 /// A keyspace's users and roles. A continuous backup stores this message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Users {
@@ -125,6 +127,21 @@ pub struct Users {
 
 pub fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32
+}
+
+/// Converts a watch event to the key version that it has written at `revision`.
+pub fn to_version(event: Event, revision: Revision) -> Version {
+    let is_delete = is_delete(&event);
+    let kv = event.kv.unwrap_or_default();
+
+    Version {
+        revision,
+        create: kv.create_revision,
+        version: kv.version,
+        lease: LeaseId(kv.lease),
+        key: kv.key,
+        value: (!is_delete).then_some(kv.value),
+    }
 }
 
 /// Returns a copy of `put` with the value replaced by its CRC-32, for `Source::contradicts`. The
@@ -150,8 +167,6 @@ pub fn is_compacted(status: &Status) -> bool {
 /// Returns whether `status` means that the server does not support keyspaces, or that the
 /// connection is restricted to a named keyspace.
 fn lacks_keyspaces(status: &Status) -> bool {
-    // The text of `ApiError::OnlyInDefaultKeyspace` varies between releases, but always has this
-    // suffix.
     status.code() == Code::Unimplemented
         || status.message().ends_with("ask in the default keyspace")
 }
@@ -164,7 +179,6 @@ impl Source {
         timeout: Duration,
         id: u64,
         name: &str,
-        is_serving: bool,
     ) -> Result<(Source, Probe), Status> {
         let (admin, client, name) = (admin.clone(), admin.clone(), name.to_string());
         let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
@@ -173,13 +187,19 @@ impl Source {
             probe => return Ok((source, probe?)),
         }
         probes::probe("backup/etcd-protocol-chosen");
-        if !is_serving {
-            source.protocol = Protocol::Frozen;
-        } else if id != DEFAULT {
+        if id != DEFAULT {
             source.client = Arc::new(source.admin.for_keyspace(&source.name));
         }
         let probe = source.probe(&Known::default()).await?;
         Ok((source, probe))
+    }
+
+    /// Like `open`, for the keyspace that `admin` is connected to.
+    pub async fn open_default(
+        admin: &Arc<Client>,
+        timeout: Duration,
+    ) -> Result<(Source, Probe), Status> {
+        Source::open(admin, timeout, DEFAULT, DEFAULT_KEYSPACE).await
     }
 
     /// Lists the named keyspaces, except those that are still being loaded. Returns `None` if
@@ -223,7 +243,6 @@ impl Source {
         let probe = match self.protocol {
             Protocol::Native => self.probe_native(known).await?,
             Protocol::Etcd => self.probe_etcd(known).await?,
-            Protocol::Frozen => self.probe_frozen().await?,
         };
         if self.id != DEFAULT && probe.cluster_id != self.id {
             probes::probe("backup/recreated-keyspace-refused");
@@ -295,18 +314,6 @@ impl Source {
         }
         let header = self.range(ALL_KEYS, 0).await?.header.unwrap_or_default();
         Ok(Probe { cluster_id: header.cluster_id, revision: header.revision, ..probe })
-    }
-
-    async fn probe_frozen(&self) -> Result<Probe, Status> {
-        let request = pb::KeyspaceListRequest { name: self.name.clone() };
-        let listed = rpc!(self.admin, self.timeout, KeyspacesClient.list(request)).await?;
-        match listed.keyspaces.first() {
-            Some(it) if it.phase() == pb::KeyspacePhase::Serving => Err(Status::aborted("resumed")),
-            Some(it) if it.revision > 0 => {
-                Ok(Probe { cluster_id: it.cluster_id, revision: it.revision, ..Probe::default() })
-            }
-            _ => Err(ApiError::KeyspaceElsewhere.into()),
-        }
     }
 
     /// Returns the granted TTL, in seconds, of each lease in `ids` that still exists.
@@ -428,7 +435,6 @@ impl Source {
                         )
                     })
                 }
-                Protocol::Frozen => break,
             };
             match response {
                 Ok((hash, compact_revision, newest)) => {
@@ -622,15 +628,13 @@ mod tests {
     async fn a_stale_read_is_not_taken_for_a_restore() {
         let clock = tokio_backend::io(tokio::runtime::Handle::current()).clock;
         let client = Arc::new(Client::new(Arc::new(Paused::default()), clock, String::new()));
-        let (source, head) = Source::open(&client, SCAN_TIMEOUT, DEFAULT, "", true).await.unwrap();
+        let (source, head) = Source::open(&client, SCAN_TIMEOUT, DEFAULT, "").await.unwrap();
         assert_eq!(head.revision, 5);
         assert_eq!(source.confirm_revision(head.revision, 8).await.unwrap(), 9);
     }
 
     #[test]
-    fn recognizes_a_named_keyspace_connection_in_every_release() {
-        let released = "quorate: this is about the cluster's members: ask in the default keyspace";
-        assert!(lacks_keyspaces(&Status::permission_denied(released)));
+    fn recognizes_a_connection_to_a_named_keyspace() {
         assert!(lacks_keyspaces(&ApiError::OnlyInDefaultKeyspace.into()));
         assert!(!lacks_keyspaces(&ApiError::PermissionDenied.into()));
     }
