@@ -121,14 +121,6 @@ pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(server::config::Config, Vec<String>), Exit> {
-    server_settings(args, env).map(|(config, _, warnings)| (config, warnings))
-}
-
-/// Like `server_config`, and also returns the settings that `Config` lacks.
-pub fn server_settings(
-    args: impl IntoIterator<Item = OsString>,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(server::config::Config, server::config::Extras, Vec<String>), Exit> {
     let mut raw_flags = server::config::flags::parse(args, env)?;
     if let Some(path) = raw_flags.path("config-file") {
         raw_flags = server::config::file::read(&path, raw_flags);
@@ -143,7 +135,7 @@ pub fn server_settings(
     let mut problems: Vec<String> = raw_flags.problems.iter().map(escaped).collect();
     match checked {
         Ok(config) if problems.is_empty() => {
-            return Ok((config, server::config::Extras::of(&raw_flags), warnings));
+            return Ok((config, warnings));
         }
         Ok(_) => {}
         Err(error) => problems.extend(error.to_string().lines().map(str::to_string)),

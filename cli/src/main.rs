@@ -22,11 +22,11 @@ fn main() -> ExitCode {
 }
 
 fn serve(args: Vec<OsString>) -> ExitCode {
-    let (config, extras, warnings) =
-        match cli::server_settings(args.into_iter().skip(1), std::env::vars_os()) {
-            Ok(checked) => checked,
-            Err(exit) => return exit.finish(),
-        };
+    let (config, warnings) = match cli::server_config(args.into_iter().skip(1), std::env::vars_os())
+    {
+        Ok(checked) => checked,
+        Err(exit) => return exit.finish(),
+    };
     if let Err(error) = cli::server::logging::install(&config.log) {
         return Exit::fail(1, format!("quorate: {error}\n")).finish();
     }
@@ -34,7 +34,7 @@ fn serve(args: Vec<OsString>) -> ExitCode {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match cli::server::serve_with(&config, extras) {
+    match cli::server::serve(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };

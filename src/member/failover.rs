@@ -20,7 +20,6 @@ pub(crate) const LEADERLESS_ELECTIONS: u32 = 5;
 
 impl NodeHandle {
     /// Applies `--leader-priority` and `--learner-serves-clients`.
-    #[doc(hidden)]
     pub fn configure_site(&self, leader_priority: u8, serves_as_learner: bool) {
         self.shared.core.send(Action::SetLeaderPriority(leader_priority));
         self.shared.frontend.failover.serves_as_learner.store(serves_as_learner, Ordering::Relaxed);

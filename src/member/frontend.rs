@@ -44,7 +44,6 @@ pub trait Observer: Send + Sync {
     fn applying(&self, group: GroupId, entries: &[Entry]);
 
     /// Called with each step of receiving a Raft snapshot.
-    #[doc(hidden)]
     fn installing(&self, _step: &InstallStep) {}
 }
 

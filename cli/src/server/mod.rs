@@ -73,11 +73,6 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
     outcome
 }
 
-/// The same as `serve`. It remains only while `main` calls it.
-pub fn serve_with(config: &Config, _: config::Extras) -> Result<(), Failure> {
-    serve(config)
-}
-
 /// A request to start the member again. It holds a `stop_signal`, so that none is lost in between.
 type Restart = Option<BoxFuture<()>>;
 

@@ -236,13 +236,8 @@ async fn a_list_of_leases_does_not_count_for_a_later_write() {
     let client =
         Arc::new(connection::Client::new(Arc::new(member.clone()), io().clock, String::new()));
     let settings = format::Settings { name: "default".into(), ..Default::default() };
-    let opened = source::Source::open(
-        &client,
-        Duration::from_secs(60),
-        format::DEFAULT,
-        &settings.name,
-        true,
-    );
+    let opened =
+        source::Source::open(&client, Duration::from_secs(60), format::DEFAULT, &settings.name);
     let (mut source, _) = opened.await.unwrap();
     source.protocol = source::Protocol::Etcd;
     let probe = source.probe(&source::Known { details: true, ..Default::default() }).await.unwrap();

@@ -79,11 +79,11 @@ const INTENDED: &[Difference] = &[
     },
     Difference {
         area: "configuration",
-        forms: &["&a.b", "# \\u{1b}"],
+        forms: &["# \\u{1b}"],
         is_accepted: true,
-        input: "a configuration file with YAML 1.2 syntax, or with control characters in a comment",
+        input: "a configuration file with control characters in a comment line",
         etcd: "refuses",
-        quorate: "accepts in a file of up to 128 KiB, as earlier releases did",
+        quorate: "accepts: they have no meaning",
     },
     Difference {
         area: "configuration",

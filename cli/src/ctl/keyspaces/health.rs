@@ -10,28 +10,19 @@ use quorate::api::services::keyspaces::health::label;
 use quorate::telemetry::series::Series;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Maximum time that `keyspace list` spends on looking for alarms. That needs no disk and no
 /// quorum, and only adds a warning. It grows with `--command-timeout`.
 const ALARMS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Calls the `Keyspaces.Status` RPC. If the member's release lacks that RPC, builds the response
-/// from the member's lists of keyspaces and members.
+/// Calls the `Keyspaces.Status` RPC.
 pub async fn status(
     client: &mut KeyspacesClient<ClientChannel>,
     name: &str,
 ) -> Result<pb::KeyspaceStatusResponse, Status> {
     let request = pb::KeyspaceStatusRequest { name: name.to_string(), serializable: false };
-    match client.status(request).await {
-        Err(error) if error.code() == Code::Unimplemented => {
-            let list = client.list(pb::KeyspaceListRequest { name: name.to_string() }).await?;
-            let members = client.sites(pb::SitesRequest::default()).await?.into_inner().sites;
-            let keyspaces = list.into_inner().keyspaces;
-            Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable: true, members })
-        }
-        reply => Ok(reply?.into_inner()),
-    }
+    Ok(client.status(request).await?.into_inner())
 }
 
 pub fn state(keyspace: &pb::Keyspace) -> State {

@@ -156,15 +156,6 @@ pub struct Config {
     pub traces: Option<TraceOptions>,
 }
 
-/// Holds no setting. It remains only while `server_settings` returns it.
-pub struct Extras;
-
-impl Extras {
-    pub(crate) fn of(_: &RawFlags) -> Extras {
-        Extras
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);

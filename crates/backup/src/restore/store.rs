@@ -27,8 +27,8 @@
 //! acknowledged writes (see `quorate_engine::boot::force_new_cluster`).
 
 use super::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
-use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
 use quorate_engine::types::Entry;

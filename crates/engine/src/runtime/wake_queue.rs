@@ -41,10 +41,6 @@ impl<M: StateMachine> Wakeup<M> {
     }
 }
 
-/// The name in release 0.2.0.
-#[doc(hidden)]
-pub use deliver_wakeups as attend;
-
 /// Runs forever, delivering the queued wake-ups on the current thread.
 pub async fn deliver_wakeups<M: StateMachine>(wake_queue: &WakeQueue<M>) {
     let mut batch = Vec::new();
