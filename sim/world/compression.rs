@@ -1,4 +1,4 @@
-//! Checks which values are stored compressed, and from which cluster version on (docs/deploy/tuning.md).
+//! Checks which values are stored compressed, and from which cluster version on (docs/internals/compression.md).
 
 use crate::checkers::invariants::is_corrupted;
 use crate::world::World;

@@ -1,5 +1,5 @@
 //! The decision table: a pure function that decides from the files on disk whether to serve,
-//! bootstrap, convert etcd's files or refuse to start. docs/recovery/startup.md lists the same cases.
+//! bootstrap, convert etcd's files or refuse to start. docs/internals/startup.md lists the same cases.
 //!
 //! This module does not check that the contents of the store and its WAL are consistent.
 //! `quorate_engine::boot` does that later, but still before anything is written.

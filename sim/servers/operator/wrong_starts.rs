@@ -1,4 +1,4 @@
-//! The rows of docs/recovery/startup.md's decision table, and the other mistakes with a member's files.
+//! The rows of docs/internals/startup.md's decision table, and the other mistakes with a member's files.
 
 use super::files::{STORE, copy_dir, put_file, remove_files};
 use super::refusals::{is_refused, is_usable};

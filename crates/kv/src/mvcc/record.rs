@@ -57,7 +57,7 @@
 //! A delta against the next version would have to be written when that version arrives, so every
 //! update would rewrite an old page of the history. A delta against the previous version would make
 //! reads of current values follow a chain. In both cases a damaged page would lose versions on
-//! other pages too. docs/performance.md shows what the first kind would save.
+//! other pages too. benches/README.md shows what the first kind would save.
 
 use super::compression;
 use super::key::revision_key;

@@ -62,6 +62,7 @@ impl<M: StateMachine> Applier<M> {
 
         self.space.set_reserved_bytes(group, 0);
         self.compactions.end(group);
+        self.large_commands.end(group);
         self.checkpoints.forget_snapshot(group);
 
         // The next checkpoint omits the group, and thereby frees its pages.

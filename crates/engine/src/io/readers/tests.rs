@@ -67,7 +67,7 @@ impl Drop for Rig {
 fn spawn(mut reader: Reader, is_over: Arc<AtomicBool>) -> JoinHandle<()> {
     let work = async move {
         while !is_over.load(Relaxed) {
-            reader.wait(std::future::pending(), Duration::from_millis(20));
+            reader.block(std::future::pending(), Duration::from_millis(20));
             reader.read(false);
         }
     };

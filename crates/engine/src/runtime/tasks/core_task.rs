@@ -30,6 +30,7 @@ use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::wal::WalWorker;
 use commit_notices::CommitNotices;
 use driver::Driver;
+use quorate_raft::buggify;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::AcqRel, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -88,14 +89,16 @@ pub(super) fn spawn<F: Frontend>(
 
 /// Returns a `Reader` for each thread, or none if the shared runtime must read the peers' messages.
 fn share_reading<F: Frontend>(router: &Router<F>) -> Vec<Reader> {
-    if router.shared.io.tasks.can_lend_sockets()
-        && let Some(peers) = router.streams.peers()
-        && let Some((readers, each)) = Readers::new(THREADS)
-    {
-        peers.set_readers(readers);
-        return each;
-    }
-    Vec::new()
+    let Some(peers) = router.streams.peers() else { return Vec::new() };
+    let group = if router.shared.io.tasks.can_lend_sockets() {
+        Readers::new(THREADS)
+    } else {
+        buggify::limit("lent-sockets", false, true).then(|| Readers::simulated(THREADS))
+    };
+
+    let Some((readers, each)) = group else { return Vec::new() };
+    peers.set_readers(readers);
+    each
 }
 
 impl<F: Frontend> CoreThreads<F> {
@@ -192,7 +195,7 @@ impl<F: Frontend> CoreThreads<F> {
                 }
             };
             let has_input = match reader {
-                Some(reader) => reader.wait(input, wake_at - began),
+                Some(reader) => reader.wait(input, &**clock, wake_at).await,
                 None => until(&**clock, wake_at, input).await.is_some(),
             };
 
