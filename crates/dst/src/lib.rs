@@ -26,21 +26,21 @@
 //!
 //! Every run also checks the engine: Raft's safety properties at each step, service after the
 //! faults end, and every acknowledged write after a power failure on all members.
+//!
+//! The public interface is what `docs/engine/` and `examples/` in the repository show, and all of
+//! it is at the top level of this crate. Everything else is internal, and may change in any release.
 
 #![deny(missing_docs)]
 
 mod command;
 mod machine;
-#[doc(hidden)]
-pub mod nemesis;
 mod report;
 mod simulation;
-
 mod value;
 mod workload;
 
-// For the simulator of the etcd server, and the tests of the engine.
-
+// The hidden modules serve the etcd server's simulator and the engine's tests. A mark here covers the
+// whole module. Elsewhere, only exported macros and the internal members of re-exported types need one.
 #[doc(hidden)]
 pub mod checkers;
 #[doc(hidden)]
@@ -51,6 +51,8 @@ pub mod faults;
 pub mod job;
 #[doc(hidden)]
 pub mod kit;
+#[doc(hidden)]
+pub mod nemesis;
 #[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]

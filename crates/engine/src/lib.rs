@@ -51,13 +51,16 @@
 //! }
 //! ```
 //!
-//! `docs/engine/README.md` in the repository is the guide, and `examples/` has whole programs. Applications
-//! need only the items at the top level of this crate. [`extension`] is for servers that extend the
-//! engine itself, as Quorate's etcd server does. TLS is the default Cargo feature `tls`.
+//! `docs/engine/README.md` in the repository is the guide, and `examples/` has whole programs. TLS
+//! is the default Cargo feature `tls`.
+//!
+//! The public interface is what the guide and the examples show, and all of it is at the top level
+//! of this crate. Everything else is internal, and may change in any release.
 
 #![deny(missing_docs)]
 
-// The hidden modules serve Quorate's own crates, and programs written against release 0.2.0.
+// The hidden modules serve Quorate's own crates. A mark here covers the whole module. Elsewhere, only
+// exported macros and the internal members of re-exported types need one.
 #[doc(hidden)]
 pub mod apply;
 #[doc(hidden)]
@@ -68,14 +71,15 @@ pub mod cluster;
 pub mod codec;
 #[doc(hidden)]
 pub mod core;
+#[doc(hidden)]
 mod effects;
+#[doc(hidden)]
 pub mod extension;
 mod identity;
 #[doc(hidden)]
 pub mod io;
 mod machine;
 #[doc(hidden)]
-#[allow(missing_docs, reason = "the public items are documented")]
 pub mod managed;
 #[doc(hidden)]
 pub mod metrics;
@@ -118,6 +122,8 @@ pub use node::{
 #[doc(inline)]
 pub use quorate_raft::probes::probe;
 pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
+#[doc(inline)]
+pub use quorate_storage::types::Expected;
 #[doc(inline)]
 pub use types::version::ClusterVersion;
 #[doc(inline)]

@@ -11,6 +11,7 @@ mod groups;
 mod guide;
 mod harness;
 mod hashes;
+mod interface;
 mod kept_views;
 mod ledger;
 mod line_server;

@@ -19,7 +19,6 @@ pub struct Violation {
 pub type Checked = Result<(), Violation>;
 
 /// Calls `run`, and returns its panic message if it panics.
-#[doc(hidden)]
 pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|payload| {
         let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());

@@ -10,7 +10,6 @@ pub mod calls;
 pub mod checks;
 pub mod client;
 pub mod clock;
-#[doc(hidden)]
 pub mod cluster;
 mod core_monitors;
 mod crash_points;

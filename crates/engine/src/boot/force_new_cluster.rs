@@ -145,7 +145,6 @@ pub fn stand_alone<M: StateMachine>(
 }
 
 /// Like `stand_alone`, but passes each dropped group's name and members to `on_dropped`.
-#[doc(hidden)]
 pub fn stand_alone_reporting<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,

@@ -17,12 +17,9 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
-#[doc(hidden)]
 pub mod force_record;
 mod left_out;
-#[doc(hidden)]
 pub mod marker_file;
-#[doc(hidden)]
 pub mod probation;
 mod recovery;
 pub mod restore;
@@ -331,7 +328,6 @@ pub fn init_store<M: StateMachine>(
 }
 
 /// Like `init_store`, for a cluster that begins at `version`. The store must have that version's format.
-#[doc(hidden)]
 pub fn init_store_at<M: StateMachine>(
     version: ClusterVersion,
     store: &Store,

@@ -19,10 +19,8 @@
 pub(crate) mod arbitrary;
 pub mod checksum;
 mod cluster_command;
-#[doc(hidden)]
 pub mod command_batch;
 pub(crate) mod digest;
-#[doc(hidden)]
 pub mod encoding;
 pub mod frame;
 pub mod group;
@@ -31,7 +29,6 @@ pub mod placement;
 pub mod proposal;
 pub mod raft;
 pub mod reader;
-#[doc(hidden)]
 pub mod table;
 #[cfg(test)]
 mod tests;

@@ -136,7 +136,6 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the active alarms, each with the member that it is about.
     #[cfg(feature = "inside")]
-    #[doc(hidden)]
     pub fn alarms(&self) -> &[(NodeId, crate::types::AlarmKind)] {
         &self.state.alarms
     }

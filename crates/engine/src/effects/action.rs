@@ -151,8 +151,10 @@ pub enum Action<M: StateMachine> {
         answered: Vec<AppliedEntry<M>>,
     },
     /// A compaction or a checkpoint has changed the size of a group's trees.
-    #[doc(hidden)]
-    Resized { group: GroupId, used_bytes: u64 },
+    Resized {
+        group: GroupId,
+        used_bytes: u64,
+    },
     /// Entries were read back from the WAL, as Raft requested.
     EntriesRead {
         /// The group whose log was read.
@@ -253,34 +255,42 @@ pub enum Action<M: StateMachine> {
     /// leadership.
     Stop,
     /// Transfers leadership before a `Stop`, and keeps accepting requests.
-    #[doc(hidden)]
     HandOver,
-    #[doc(hidden)]
     SetLeaderPriority(u8),
     /// Sets `CoreConfig::waiting_bytes_max`. Writes that are already waiting stay queued.
-    #[doc(hidden)]
     LimitWaitingWrites(usize),
     /// The application's store has failed to produce a snapshot, or to restore the one at `fetched`.
-    #[doc(hidden)]
-    TransferFailed { group: GroupId, fetched: Option<LogIndex>, cause: String },
+    TransferFailed {
+        group: GroupId,
+        fetched: Option<LogIndex>,
+        cause: String,
+    },
     /// Keeps the applied entries of each log for `ms`, unless `bytes` of entries follow them.
-    #[doc(hidden)]
-    RetainLogs { ms: u64, bytes: u64 },
+    RetainLogs {
+        ms: u64,
+        bytes: u64,
+    },
     /// Asks for applied entries, starting at `from`. Answered with `AnswerOf::Entries`.
-    #[doc(hidden)]
-    ReadApplied { token: Token, group: GroupId, from: LogIndex },
+    ReadApplied {
+        token: Token,
+        group: GroupId,
+        from: LogIndex,
+    },
     /// The WAL worker has read the entries for `ReadApplied`.
-    #[doc(hidden)]
-    AppliedRead { token: Token, group: GroupId, entries: Vec<Entry> },
+    AppliedRead {
+        token: Token,
+        group: GroupId,
+        entries: Vec<Entry>,
+    },
     /// A checkpoint has begun, and waits for `ApplyWorkerJob::FollowWal`.
-    #[doc(hidden)]
     CheckpointAwaitsWal,
     /// The driver has had to wait this long for the CPU or for a sync of the WAL. For the store, it says
     /// before each tick how long the oldest operation has been running.
-    #[doc(hidden)]
-    Delayed { by: Resource, ms: u64 },
+    Delayed {
+        by: Resource,
+        ms: u64,
+    },
     /// This member is a learner that is to be promoted once it has caught up.
-    #[doc(hidden)]
     SeekPromotion,
     /// An input for the state machine's extension.
     Extension(ActionOf<M>),
@@ -336,7 +346,6 @@ pub enum AnswerOf<R, Q> {
     Upgrade(Box<UpgradeStatus>),
     /// Consecutive applied entries, and the index of the last entry that was trimmed from the log.
     /// There are none if the first that was asked for is trimmed, damaged or not applied yet.
-    #[doc(hidden)]
     Entries { trimmed: LogIndex, entries: Vec<Entry> },
 }
 

@@ -145,7 +145,6 @@ pub fn publish<M: StateMachine>(batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
 }
 
 /// Like `publish`, with a list that the caller reuses.
-#[doc(hidden)]
 pub fn publish_into<M: StateMachine>(
     mut batch: Box<AppliedBatch<M>>,
     effects: &mut Vec<Effect<M>>,

@@ -166,18 +166,13 @@ pub enum Event {
         took_ms: u64,
     },
     /// The application's store has failed to produce or restore a snapshot. It is tried again later.
-    #[doc(hidden)]
     TransferFailed(GroupId, String),
     /// This member has become clearly slower than another because of this resource, or no longer is.
-    #[doc(hidden)]
     Impaired(Option<Resource>),
     /// An operation on this disk has been running for a second.
-    #[doc(hidden)]
     DiskStalled(Resource),
     /// This disk has begun to keep the member from following the cluster, or none does any longer.
-    #[doc(hidden)]
     Blocked(Option<Resource>),
-    #[doc(hidden)]
     VerdictsChanged(Box<Verdicts>),
 }
 

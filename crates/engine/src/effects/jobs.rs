@@ -24,7 +24,6 @@ pub enum WalJob {
     /// Reads entries back for Raft.
     Read(LogRead),
     /// Reads the applied entries `from..=to` for the request with the number `token`.
-    #[doc(hidden)]
     ReadApplied { token: u64, group: GroupId, from: LogIndex, to: LogIndex },
     /// Measures the WAL's free disk space and reports it with `Action::WalMeasured`. If `is_short`
     /// is set, it first deletes most of the segment files that were preallocated for future use.
@@ -51,7 +50,6 @@ pub enum ApplyWorkerJob {
         to: NodeId,
     },
     /// Pins the group for a backup. The result is `None` if the replica has no whole state now.
-    #[doc(hidden)]
     PinForBackup(GroupId, Callback<Option<PinnedState>>),
     /// Loads an evicted group back into memory, because a client request is waiting for that group.
     Unfold(GroupId),
@@ -64,14 +62,12 @@ pub enum ApplyWorkerJob {
     /// Replaces the applier's policy for using disk space.
     SpacePolicy(SpacePolicy),
     /// Sets the size of the store's cache, in bytes.
-    #[doc(hidden)]
     ResizeCache(usize),
     /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
     /// A job that helps a group to recover from a damaged page of the store.
     Repair(ApplyRepairJob),
     /// Says whether the WAL has the entries that the worker has been given.
-    #[doc(hidden)]
     FollowWal(WalNews),
     /// Checkpoints all applied entries, unless the WAL may lack some of them, and then exits.
     Stop,
@@ -111,7 +107,6 @@ pub enum StoreJob {
     /// Makes a pinned Raft snapshot available for followers to fetch.
     Offer(Pin),
     /// Like `Offer`, for a snapshot that ends with records.
-    #[doc(hidden)]
     OfferStreamed(Box<(Pin, RecordStream)>),
     /// Answers a follower's request for a chunk of a Raft snapshot.
     Serve {
@@ -125,7 +120,6 @@ pub enum StoreJob {
     /// A job that finds or repairs damaged pages of the store, on this member or for a peer.
     Repair(StoreRepairJob),
     /// Closes and deletes the application's own stores that are no longer used.
-    #[doc(hidden)]
     CleanUp,
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,

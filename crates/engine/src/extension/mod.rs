@@ -1,4 +1,4 @@
-//! **Advanced:** optional hooks for state machines that need more than commands and reads.
+//! Optional hooks for state machines that need more than commands and reads.
 //!
 //! Most state machines set `type Extension = ()` and never use this module. An extension lets an
 //! application encode its own commands, check them before they are proposed, run timers on the
@@ -7,8 +7,7 @@
 //! and randomness only from the core, and does no I/O.
 //!
 //! [`ApplyHooks`] run on the apply worker, and [`CoreHooks`] in the core. The async side has hooks
-//! of its own, in `runtime::Frontend`. That trait and the types that the hooks receive are the
-//! engine's internals, which are documented in its source and omitted from this reference.
+//! of its own, in `runtime::Frontend`.
 //!
 //! The traits are mutually recursive with the types that they extend: a [`StateMachine`] names its
 //! hooks, and the hooks receive a `Core<M>`, an `Applier<M>`, batches and effects. Therefore
@@ -17,11 +16,9 @@
 
 mod apply;
 mod core;
-#[doc(hidden)]
 pub mod opener;
 mod plain;
 
-#[doc(hidden)]
 pub use self::core::CheckedCommand;
 pub use self::core::CoreHooks;
 pub use apply::{ApplyHooks, Compaction};

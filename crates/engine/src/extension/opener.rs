@@ -82,13 +82,11 @@ pub trait Opener<M>: Debug + Send + Sync {
     fn open(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError>;
 
     /// Returns a machine with the empty `trees`, for a replica whose own cannot be opened.
-    #[doc(hidden)]
     fn placeholder(&self, replica: Replica<'_>, trees: Vec<Tree>) -> Result<M, StorageError> {
         self.open(replica, trees)
     }
 
     /// Notes that the group's state outside the trees is unusable, so that no snapshot may reuse it.
-    #[doc(hidden)]
     fn on_failure(&self, group: GroupId) {}
 
     /// Starts receiving the records of the snapshot at `index`, or returns `None` if the state

@@ -29,7 +29,6 @@ pub(crate) mod readers;
 pub mod select;
 pub mod sockets;
 pub mod tasks;
-#[doc(hidden)]
 pub mod threads;
 pub mod tokio_backend;
 

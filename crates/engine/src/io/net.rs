@@ -21,7 +21,6 @@ pub trait Net: Send + Sync {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
     /// Returns whether every listener accepts only callers that have a trusted certificate.
-    #[doc(hidden)]
     fn authenticates_callers(&self) -> bool {
         false
     }

@@ -245,7 +245,6 @@ impl AcceptedSocket {
 }
 
 /// Returns the addresses of `host:port`, if necessary from the system's resolver.
-#[doc(hidden)]
 pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(numeric) = address.parse() {
         return Ok(vec![numeric]);

@@ -25,27 +25,23 @@ pub trait Tasks: Send + Sync {
     fn spawn(&self, name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle;
 
     /// Returns the number of dedicated tasks that can run at once.
-    #[doc(hidden)]
     fn cores(&self) -> usize {
         4
     }
 
     /// Returns the numbers of dedicated tasks that the user has chosen.
-    #[doc(hidden)]
     fn threads(&self) -> Threads {
         Threads::default()
     }
 
     /// Returns whether the calling task's disk operations have returned before their time is over.
     /// Only a simulated disk does that, because it cannot block a thread.
-    #[doc(hidden)]
     fn owes_disk_time(&self) -> bool {
         false
     }
 
     /// Returns whether shared tasks run on Tokio, and dedicated tasks on real threads that can wait for
     /// its sockets.
-    #[doc(hidden)]
     fn can_lend_sockets(&self) -> bool {
         false
     }
@@ -60,7 +56,6 @@ pub(crate) async fn wait_for_disk(tasks: &dyn Tasks) {
 }
 
 /// How many threads share each kind of work. 0 follows `Tasks::cores`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Threads {
     /// The threads that apply log entries.

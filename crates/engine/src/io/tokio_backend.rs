@@ -37,14 +37,12 @@ pub fn io(shared: Handle) -> Io {
 }
 
 /// Like `io`, with these numbers of threads.
-#[doc(hidden)]
 pub fn io_with_threads(shared: Handle, threads: Threads) -> Io {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     io_on_cores(shared, threads, cores)
 }
 
 /// Like `io_with_threads`, with the default numbers of threads of a machine with this many cores.
-#[doc(hidden)]
 pub fn io_on_cores(shared: Handle, threads: Threads, cores: usize) -> Io {
     Io {
         disk: Arc::new(OsDisk),

@@ -71,7 +71,6 @@ impl OpenContext {
 }
 
 /// A copy of a simulated directory on the real file system.
-#[doc(hidden)]
 pub trait WorkingCopy: Send + Sync {
     /// Returns the copy's path, and creates the copy at the first call.
     fn path(&self) -> &Path;
@@ -82,7 +81,6 @@ pub trait WorkingCopy: Send + Sync {
 }
 
 /// Creates working copies. The simulator puts one of these into the `Context`.
-#[doc(hidden)]
 pub struct WorkingCopies(pub CreateCopy);
 
 type CreateCopy = fn(Arc<dyn Disk>, &Path) -> Result<Arc<dyn WorkingCopy>, StorageError>;

@@ -74,7 +74,6 @@ wire_table! {
 }
 
 /// A pinned snapshot whose intact key ranges can be combined with those of other replicas.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeOffer {
     pub group: GroupId,
@@ -91,7 +90,6 @@ wire_table! {
 }
 
 /// A request for a chunk of an offered snapshot.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeFetch {
     pub group: GroupId,
@@ -157,16 +155,12 @@ pub enum RepairMessage {
     },
     /// Asks the receiver to pause applying at `at_least`, or at once if it is past that index, and
     /// to offer its key ranges there. A receiver that cannot offer them does not reply.
-    #[doc(hidden)]
     RangeRequest { group: GroupId, at_least: LogIndex },
     /// The reply to `RangeRequest`.
-    #[doc(hidden)]
     RangeOffer(RangeOffer),
     /// Ends the pause that the sender has requested.
-    #[doc(hidden)]
     RangeRelease { group: GroupId },
     /// Asks for a chunk. It is answered like `NodeMessage::SnapshotFetch`.
-    #[doc(hidden)]
     RangeFetch(RangeFetch),
 }
 

@@ -83,36 +83,27 @@ pub enum NodeMessage {
     /// Asks for or supplies a good copy of damaged data.
     Repair(Box<RepairMessage>),
     /// From a leader to a voter that is behind: the group cannot commit until it catches up.
-    #[doc(hidden)]
     Needed {
         /// The group.
         group: GroupId,
     },
     /// Says how willing the sender is to lead.
-    #[doc(hidden)]
     Candidacy(Candidacy),
     /// A `MembershipRequest` or `MembershipRefused` that counts only in this term of the root group.
-    #[doc(hidden)]
     InTerm { term: Term, message: Box<NodeMessage> },
     /// From a leader to the group's other replicas: an operator has asked that `member` lead.
-    #[doc(hidden)]
     LeaderChosen { group: GroupId, member: NodeId },
     /// A forwarded proposal that a broken connection may have lost. It counts only in the term `stamp`,
     /// and only if it has not arrived before.
-    #[doc(hidden)]
     ResentProposal { group: GroupId, stamp: Term, data: Bytes },
     /// The same for a `MembershipRequest`.
-    #[doc(hidden)]
     ResentChange { id: RequestId, stamp: Term, change: Bytes },
     /// Says how long the sender has recently had to wait. Each member sends it on every tick.
-    #[doc(hidden)]
     Health(Box<HealthReport>),
     /// From a group's leader to the root group's: `member`'s replica differs from the others. It is
     /// repeated for as long as that holds.
-    #[doc(hidden)]
     ReplicaDiffers { member: NodeId },
     /// Precedes each `Health` message of a member that falls short in something.
-    #[doc(hidden)]
     Shortfall(Box<Shortfall>),
 }
 
@@ -148,7 +139,6 @@ wire_table! {
 }
 
 /// How willing a process is to lead (`core::leadership`).
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidacy {
     /// The sender's `CoreConfig::origin`.
@@ -162,7 +152,6 @@ wire_table! {
 }
 
 /// The recent waits for one resource (`core::health`).
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delays {
     /// The longest wait that has recurred, and still does.
@@ -174,7 +163,6 @@ wire_table! {
     struct Delays { repeated_ms: Varint, worst_ms: Varint }
 }
 
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthReport {
     /// The sender's clock. Only the difference between two reports means anything.
@@ -208,7 +196,6 @@ wire_table! {
 }
 
 /// Which clients a member cannot serve, and whether it fails to count towards the quorum.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shortfall {
     pub unserved: Unserved,

@@ -37,7 +37,6 @@ pub enum WalRepairJob {
     /// Removes a group's entries from this index on.
     Discard(GroupId, LogIndex),
     /// Restores deleted segments, and reports them with `RepairAction::FilesDeleted`.
-    #[doc(hidden)]
     CheckFiles,
     /// Runs one step of the scrubber.
     Scrub {
@@ -60,10 +59,8 @@ pub enum StoreRepairJob {
     /// Writes a leaf that a peer has rebuilt.
     Replace(LostLeaf, Bytes),
     /// Restores the store file if it was deleted, and reports that with `RepairAction::FilesDeleted`.
-    #[doc(hidden)]
     CheckFile,
     /// Answers a member's `RepairMessage::RangeFetch`.
-    #[doc(hidden)]
     ReadRange(NodeId, RangeFetch),
     /// Runs one step of the scrubber.
     Scrub {
@@ -85,12 +82,10 @@ pub enum ApplyRepairJob {
     /// had already applied them before a damaged page stopped it.
     Replay(GroupId, Vec<Entry>),
     /// Stops a replica until a snapshot has replaced it.
-    #[doc(hidden)]
     Discard(GroupId),
     /// Runs a checkpoint that includes this group, even if nothing has changed.
     Checkpoint(GroupId),
     /// Pins a snapshot for `RepairAction::RangesPinned`, if the group can offer its key ranges.
-    #[doc(hidden)]
     PinRanges(GroupId),
 }
 
@@ -109,7 +104,6 @@ pub enum RepairAction {
     /// format (see `WalRepairJob::RaiseFormat`).
     BatchesCounted(Option<u64>),
     /// A handshake has shown that the WAL once had `acked` batches, but was started with `last`.
-    #[doc(hidden)]
     Outdated { acked: u64, last: u64 },
     /// A reader has met a damaged page.
     PageDamaged,
@@ -126,10 +120,8 @@ pub enum RepairAction {
         can_reopen: bool,
     },
     /// The group's state machine has failed, and the apply worker has stopped applying its entries.
-    #[doc(hidden)]
     Failed(GroupId, ReplicaFailure),
     /// Replaces the state of a group's only replica with `items`, at the log position `start`.
-    #[doc(hidden)]
     Import {
         group: GroupId,
         start: (LogIndex, Term),
@@ -149,10 +141,8 @@ pub enum RepairAction {
     /// The apply worker has resumed applying the group's entries after a repair.
     Released(GroupId),
     /// The result of `ApplyRepairJob::PinRanges`.
-    #[doc(hidden)]
     RangesPinned(Box<RangeOffer>),
     /// A chunk of a snapshot that this member has asked of itself.
-    #[doc(hidden)]
     RangeRead(Box<NodeMessage>),
     /// Makes the scrubber start reading the store and the WAL now. The value is a request number,
     /// which appears in `ScrubStatus::request_done` once the scrubber has finished.
@@ -160,7 +150,6 @@ pub enum RepairAction {
     /// Sets how often and how fast the scrubber runs.
     ConfigureScrub(super::ScrubConfig),
     /// Another program has deleted these files.
-    #[doc(hidden)]
     FilesDeleted(Vec<DeletedFile>),
     /// A step of the scrubber has finished.
     Scrubbed {

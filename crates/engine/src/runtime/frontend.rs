@@ -70,7 +70,6 @@ pub enum Observation<'a, M: StateMachine> {
     /// The leader or the placement of this group, or else of any group, may have changed.
     GroupChanged(Option<GroupId>),
     /// A store of the application's own was synced, which took this long.
-    #[doc(hidden)]
     StoreSynced(GroupId, Duration),
     /// An idle group was evicted from memory.
     Evicted,
@@ -108,27 +107,23 @@ pub trait Frontend: Sized + Send + Sync + 'static {
 
     /// Returns whether clients at the peer port need credentials to change the membership, or `None`
     /// if that port serves no clients.
-    #[doc(hidden)]
     fn authenticates_clients(shared: &Shared<Self>) -> Option<bool> {
         None
     }
 
     /// Returns whether the cluster was restored from a backup, and may have its predecessor's IDs.
-    #[doc(hidden)]
     fn was_restored(shared: &Shared<Self>) -> bool {
         false
     }
 
     /// Returns whether this member started empty, but the initial member that sent `roster` was
     /// restored from a backup. It is asked only while the cluster has its initial members.
-    #[doc(hidden)]
     fn missed_restore(shared: &Shared<Self>, roster: &Roster) -> bool {
         false
     }
 
     /// Returns a command that must be applied before this member serves a group that has caught up.
     /// The runtime proposes it, and asks again, until there is none.
-    #[doc(hidden)]
     fn command_before_serving(
         shared: &Shared<Self>,
         group: GroupId,
@@ -137,11 +132,9 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     }
 
     /// Runs when this member has applied the command of `command_before_serving`.
-    #[doc(hidden)]
     fn on_command_before_serving(shared: &Shared<Self>, group: GroupId) {}
 
     /// Returns text to append to the event's log message, such as the command that remedies it.
-    #[doc(hidden)]
     fn advice(event: &RepairEvent) -> &'static str {
         ""
     }
@@ -173,7 +166,6 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     fn before_apply(shared: &Shared<Self>, applier: &mut Applier<Self::Machine>, group: GroupId) {}
 
     /// Returns whether the job is so little work that the core's thread may apply it.
-    #[doc(hidden)]
     fn is_quick(shared: &Shared<Self>, job: &ApplyJob) -> bool {
         false
     }

@@ -17,7 +17,6 @@ mod probation;
 pub mod readiness;
 pub mod shared;
 mod start;
-#[doc(hidden)]
 pub mod startup;
 pub mod tasks;
 pub mod wake_queue;

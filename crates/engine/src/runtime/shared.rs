@@ -127,7 +127,6 @@ pub enum ExitReason {
         last: LogIndex,
     },
     /// The peers are connected to another process with this member's ID.
-    #[doc(hidden)]
     Duplicate,
     /// A disk operation failed, or a file is damaged beyond repair. Failed writes are never retried.
     Storage(StorageError),
@@ -165,7 +164,6 @@ pub struct Shared<F: Frontend> {
     /// The configured election timeout; set when the tasks start.
     pub election_ms: AtomicU64,
     /// The `RequestId::origin` of this process; set when the tasks start.
-    #[doc(hidden)]
     pub origin: AtomicU64,
     /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
     /// stuck.
@@ -251,13 +249,11 @@ impl<F: Frontend> Shared<F> {
     }
 
     /// Returns what the core has last concluded about the health of this member and its peers.
-    #[doc(hidden)]
     pub fn verdicts(&self) -> Arc<Verdicts> {
         lock(&self.verdicts).clone()
     }
 
     /// Like `verdicts`, but takes no lock and returns `None` while nothing is wrong.
-    #[doc(hidden)]
     pub fn adverse_verdicts(&self) -> Option<Arc<Verdicts>> {
         self.has_verdicts.load(Ordering::Acquire).then(|| self.verdicts())
     }

@@ -66,7 +66,6 @@ impl TlsContext {
     }
 
     /// Like `open`, but `load` supplies the contents of the files that `options` names.
-    #[doc(hidden)]
     pub fn in_memory(
         options: &TlsOptions,
         port: Port,

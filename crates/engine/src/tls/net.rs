@@ -78,7 +78,6 @@ impl PeerNet {
     }
 
     /// Like `new`, but calls `load_tls` whenever an address needs TLS, until a call succeeds.
-    #[doc(hidden)]
     pub fn with_tls_on_demand(
         load_tls: impl Fn() -> Result<Arc<TlsContext>, String> + Send + Sync + 'static,
         http_channel: Option<HttpSender>,

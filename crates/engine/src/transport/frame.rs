@@ -34,7 +34,6 @@ pub enum PeerFrame {
         wall_ms: u64,
     },
     /// Asks the stream's dialer to open another connection, and to present this random token on it.
-    #[doc(hidden)]
     DialBack(u64),
 }
 
@@ -50,7 +49,6 @@ wire_table! {
 
 impl PeerFrame {
     /// Returns the cluster version that the receiver's release must support.
-    #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
         self.since()
     }
@@ -119,7 +117,6 @@ pub enum Greeting {
     /// The member list, in reply to a `Question`.
     Roster(Roster),
     /// The token of a `PeerFrame::DialBack`. The receiver then acts as the connection's dialer.
-    #[doc(hidden)]
     DialedBack(u64),
 }
 
@@ -138,7 +135,6 @@ wire_table! {
 
 impl Greeting {
     /// Returns the cluster version that the receiver's release must support.
-    #[doc(hidden)]
     pub fn min_version(&self) -> ClusterVersion {
         self.since()
     }

@@ -251,28 +251,24 @@ pub enum Refusal {
         remote: Fingerprint,
     },
     /// The refusing side is connected to another running process with the ID `id`.
-    #[doc(hidden)]
     #[error(
         "two processes run as member {id}, probably because its machine was cloned. The one that \
          is already connected stays the member"
     )]
     Duplicate { id: NodeId },
     /// The refusing side, `id`, once had `acked` WAL batches, but was started with `last`.
-    #[doc(hidden)]
     #[error(
         "member {id} is stopping, because its data directory is an older copy: it had made {acked} \
          WAL writes, but was started with {last}. See docs/recovery/copies.md"
     )]
     OlderCopy { id: NodeId, acked: u64, last: u64 },
     /// The two sides have worked with different copies of the member `id`.
-    #[doc(hidden)]
     #[error(
         "two copies of member {id} have run, and each side of this connection may hold writes that \
          the other lacks. See docs/recovery/copies.md"
     )]
     Forked { id: NodeId },
     /// The refusing side, `id`, has committed entries that a leader has contradicted.
-    #[doc(hidden)]
     #[error(
         "member {id} holds committed writes that its leader lacked, and refuses its peers in order \
          to keep them. See docs/recovery/copies.md"

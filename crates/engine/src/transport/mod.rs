@@ -28,7 +28,6 @@
 //! and `peers` (the handle), and then read `state`, `outbox`, `dial` and `accept`.
 
 mod accept;
-#[doc(hidden)]
 pub mod announce;
 pub mod book;
 mod dial;
@@ -36,7 +35,6 @@ mod dial_back;
 mod direct;
 mod duplicates;
 mod event;
-#[doc(hidden)]
 pub mod first_contact;
 pub mod frame;
 pub mod handshake;

@@ -25,7 +25,6 @@ pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
 }
 
 /// Like `ask`, with timeouts that grow with the election timeout.
-#[doc(hidden)]
 pub async fn ask_scaled(io: &Io, addr: &str, election_ms: u64) -> Result<Roster, StreamError> {
     ask_with(io, addr, Timeouts::new(election_ms)).await
 }

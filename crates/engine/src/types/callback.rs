@@ -1,7 +1,6 @@
 //! The way back from a job to the task that has queued it.
 
 /// Passes a job's result to the task that waits for it.
-#[doc(hidden)]
 pub struct Callback<T>(Box<dyn FnOnce(T) + Send + Sync>);
 
 impl<T> Callback<T> {

@@ -119,7 +119,6 @@ pub enum ClusterCommand {
         members: Vec<NodeId>,
     },
     /// Makes a learner a voter once it has caught up. Does nothing if the member is a voter.
-    #[doc(hidden)]
     PromoteWhenReady { id: NodeId },
 }
 

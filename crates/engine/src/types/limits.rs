@@ -88,11 +88,9 @@ pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
 }
 
 /// Maximum number of threads that apply log entries.
-#[doc(hidden)]
 pub const APPLY_THREADS_MAX: usize = 64;
 
 /// Returns the time after which a request fails. As in etcd, it covers a slow disk and an election.
-#[doc(hidden)]
 pub fn request_timeout_ms(election_ms: u64) -> u64 {
     5_000 + 2 * election_ms
 }
@@ -107,7 +105,5 @@ pub(crate) fn scaled_timeout_ms(default_ms: u64, election_ms: u64) -> u64 {
 }
 
 /// A member's default priority for leadership. 0 makes a tiebreaker.
-#[doc(hidden)]
 pub const LEADER_PRIORITY_DEFAULT: u8 = 50;
-#[doc(hidden)]
 pub const LEADER_PRIORITY_MAX: u8 = 100;

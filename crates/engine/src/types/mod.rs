@@ -5,13 +5,11 @@ mod command;
 mod error;
 pub(crate) mod failure;
 pub mod group;
-#[doc(hidden)]
 pub mod health;
 pub mod limits;
 pub mod member;
 pub mod placement;
 pub(crate) mod sequence_map;
-#[doc(hidden)]
 pub mod transfer;
 pub mod url;
 pub mod version;

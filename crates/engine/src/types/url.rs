@@ -123,7 +123,6 @@ pub fn address_of(url: &str) -> String {
 
 /// Replaces the `%25` before the zone of an IPv6 address with `%`. `text` is the host of a URL, with
 /// or without brackets and port. A bare `%` is kept, so `%25` with nothing after it is zone 25.
-#[doc(hidden)]
 pub fn decode_zone(text: &str) -> String {
     let Some((address, rest)) = text.split_once('%') else { return text.to_string() };
     match rest.strip_prefix("25") {
@@ -134,7 +133,6 @@ pub fn decode_zone(text: &str) -> String {
 
 /// Returns an IPv6 address without its zone, which means something only on this machine. Any other
 /// host is returned as it is.
-#[doc(hidden)]
 pub fn without_zone(host: &str) -> &str {
     match host.split_once('%') {
         Some((address, _)) if address.contains(':') => address,

@@ -131,7 +131,6 @@ impl<M: StateMachine> Core<M> {
     /// Makes `Effect::Roles` list every group whose Raft state may have changed in any way, so that a
     /// simulator can check those.
     #[cfg(feature = "inside")]
-    #[doc(hidden)]
     pub fn list_every_step(&mut self) {
         self.facts.host.lists_every_step = true;
     }

@@ -103,7 +103,6 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Like `propose`, with the command's encoding, which must be contiguous and known to decode.
-    #[doc(hidden)]
     pub fn propose_encoded(
         &mut self,
         group: GroupId,

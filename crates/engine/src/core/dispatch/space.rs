@@ -42,7 +42,6 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns the size that the group's quota is checked against, without loading an evicted group.
     #[cfg(feature = "inside")]
-    #[doc(hidden)]
     pub fn used_bytes_of(&self, group: GroupId) -> Option<u64> {
         self.groups.peek(group, |entry| entry.used_bytes())
     }

@@ -95,7 +95,6 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns the scrubber's settings, or `None` if it has ended because the member is stopping.
-    #[doc(hidden)]
     pub fn scrub_config(&self) -> Option<ScrubConfig> {
         (!self.is_leaving()).then_some(self.repair.scrubber.config())
     }
@@ -192,13 +191,11 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns whether this member may hand the group over, once it is that group's turn and a voter is ready.
     #[cfg(any(test, feature = "inside"))]
-    #[doc(hidden)]
     pub fn awaits_successor(&self, group: GroupId) -> bool {
         self.leadership.transfers.is_waiting(group)
     }
 
     #[cfg(any(test, feature = "inside"))]
-    #[doc(hidden)]
     pub fn is_impaired(&self) -> bool {
         self.health.impairment().is_some()
     }

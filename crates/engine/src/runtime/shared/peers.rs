@@ -270,7 +270,6 @@ impl<F: Frontend> Streams<F> {
         lock(&self.book).release(peer).cloned()
     }
 
-    #[doc(hidden)]
     pub fn is_stopping(&self, peer: NodeId) -> bool {
         lock(&self.stopping).get(&peer) == Some(&true)
     }
@@ -296,12 +295,10 @@ impl<F: Frontend> Streams<F> {
         mismatched.map(|((peer, _), _)| peer).collect()
     }
     /// Returns the latest refusal by either side, for each peer that has not connected since.
-    #[doc(hidden)]
     pub fn refusals(&self) -> BTreeMap<(NodeId, RefusedBy), Refusal> {
         lock(&self.refusals).clone()
     }
     /// Returns when this member last refused a caller that is neither a peer nor a removed member.
-    #[doc(hidden)]
     pub fn last_unknown_call(&self) -> Option<Mono> {
         *lock(&self.unknown_call)
     }

@@ -16,7 +16,6 @@ mod replaceable;
 mod resolver;
 pub mod set_aside;
 
-#[doc(hidden)]
 pub use replaceable::is_replaceable;
 pub use resolver::Names;
 

@@ -106,7 +106,6 @@ impl<F: Frontend> Streams<F> {
     }
 
     /// Returns a refusal which shows that some member was wiped, reverted or cloned.
-    #[doc(hidden)]
     pub fn identity_conflict(&self) -> Option<Refusal> {
         self.refusals().into_values().find(|refusal| {
             refusal.is_about_copies() || matches!(refusal, Refusal::IncarnationMismatch { .. })
@@ -114,7 +113,6 @@ impl<F: Frontend> Streams<F> {
     }
 
     /// Returns the peers under whose ID a second process has called recently.
-    #[doc(hidden)]
     pub fn duplicates(&self, now: Mono) -> Vec<NodeId> {
         let mut duplicates = lock(&self.duplicates);
         duplicates.retain(|_, called| now.since(*called) < DUPLICATE_REPORTED_FOR);
