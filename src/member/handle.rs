@@ -215,12 +215,8 @@ impl NodeHandle {
         self.shared.streams.get()?.peers()
     }
 
-    /// Opens a tunnel for forwarding client requests to another member.
-    pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
-        self.peers()?.tunnel_to(member)
-    }
-
-    /// Like `tunnel_to`, but waits until the other member has accepted the connection.
+    /// Opens a tunnel for forwarding client requests to another member, and waits until that
+    /// member has accepted the connection.
     pub(crate) async fn connect_tunnel(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.connect_tunnel(member).await
     }

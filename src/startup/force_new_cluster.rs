@@ -131,10 +131,11 @@ async fn remove_other_members(
     }
 
     skip_revisions()?;
-    force_new_cluster::stand_alone_reporting(
+    force_new_cluster::stand_alone(
         io.disk.clone(),
         config.clone(),
         Tail::Kept,
+        0,
         &mut log_dropped,
     )
     .map_err(failed)?;

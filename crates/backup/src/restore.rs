@@ -48,7 +48,7 @@ pub use salvage::{AtDamagedEntry, Missing, SalvagePaths, salvage, salvage_all};
 pub use store::{StoreSource, WalSource};
 
 use quorate_engine::boot::restore::{Destination, Refusal};
-use quorate_engine::boot::{init_store_at, init_wal};
+use quorate_engine::boot::{init_store, init_wal};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM, hard_state_at};
@@ -333,7 +333,7 @@ fn build(
     let mut keyspaces: Vec<_> =
         keyspaces.into_iter().map(|keyspace| (keyspace.group(), keyspace)).collect();
     let members = config.members.clone();
-    init_store_at(first_version, &store, &mut keyspaces, initial, members, &listed, &replicas)?;
+    init_store(first_version, &store, &mut keyspaces, initial, members, &listed, &replicas)?;
     drop((keyspaces, store));
 
     let identity = WalIdentity { cluster, node, incarnation };

@@ -86,7 +86,7 @@ impl Operator {
         let wal_dir = config.wal_path().display().to_string();
         let flags = [("force-new-cluster", "true"), ("wal-dir", &wal_dir)];
         self.check_refused_start(what, host, disk.fork(), &flags, cause).await?;
-        let error = stand_alone(Arc::new(disk), config, Tail::Kept).err();
+        let error = stand_alone(Arc::new(disk), config, Tail::Kept, 0, &mut |_, _| {}).err();
         is_refused(what, error.map(|it| it.to_string()), cause)
     }
 

@@ -114,10 +114,10 @@ impl World<User<'_>> {
             detail: format!("member {m} is not forced without its store of group {group}: {error}"),
         };
         copy.set_crash_after(1 + self.plan.stream("left-out").below(60));
-        let _interrupted = stand_alone(disk.clone(), config.clone(), Tail::Kept);
+        let _interrupted = stand_alone(disk.clone(), config.clone(), Tail::Kept, 0, &mut |_, _| {});
         copy.clear_crash_after();
         copy.kill_process();
-        stand_alone(disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
+        stand_alone(disk.clone(), config.clone(), Tail::Kept, 0, &mut |_, _| {}).map_err(failed)?;
 
         let before = retry_left_out(&disk, &config).map_err(failed)?;
         copy.flip_bit(&label, 0);

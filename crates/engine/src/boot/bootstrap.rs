@@ -31,6 +31,7 @@ use crate::extension::opener::{Replica, Source};
 use crate::io::Disk;
 use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
 use crate::types::group::ROOT_GROUP_NAME;
+use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError, Term};
 use quorate_raft::probes::probe;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
@@ -123,7 +124,8 @@ pub(super) fn run<M: StateMachine>(
         Ok((group, known_trees::open(&*opener, &path, replica, trees)?))
     });
     let mut machines = opened.collect::<Result<Vec<_>, StorageError>>()?;
-    init_store(&store, &mut machines, initial, members, &BTreeMap::new(), &BTreeMap::new())?;
+    let (listed, replicas) = (BTreeMap::new(), BTreeMap::new());
+    init_store(ClusterVersion::V1, &store, &mut machines, initial, members, &listed, &replicas)?;
     drop((machines, store));
 
     let segment_bytes = config.wal.segment_bytes.min(FIRST_SEGMENT_BYTES);

@@ -134,33 +134,15 @@ fn catch_up<M: StateMachine>(
 /// A crash leaves either the old or the new membership, because the change takes effect with one
 /// checkpoint. After that checkpoint, this function writes each Raft log's new start index to the
 /// WAL. If a crash prevents that, the next `boot` writes them.
+///
+/// Each log skips `gap` indexes, which the lost members may have used. `on_dropped` gets the name
+/// and the members of each group that has no replica here. Returns the names of the groups that
+/// have failed, and are left out.
 pub fn stand_alone<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
     tail: Tail,
-) -> Result<(), BootError> {
-    stand_alone_reporting(disk, config, tail, &mut |group, holders| {
-        tracing::warn!(group, "replicas-on" = holders, "dropping a group that has no replica here");
-    })
-}
-
-/// Like `stand_alone`, but passes each dropped group's name and members to `on_dropped`.
-pub fn stand_alone_reporting<M: StateMachine>(
-    disk: Arc<dyn Disk>,
-    config: BootConfig<M>,
-    tail: Tail,
-    on_dropped: &mut dyn FnMut(&str, &str),
-) -> Result<(), BootError> {
-    stand_alone_after(0, disk, config, tail, on_dropped).map(drop)
-}
-
-/// Like `stand_alone_reporting`, but each log skips `gap` indexes, which the lost members may have used.
-/// Returns the names of the groups that have failed, and are left out.
-pub(crate) fn stand_alone_after<M: StateMachine>(
     gap: u64,
-    disk: Arc<dyn Disk>,
-    config: BootConfig<M>,
-    tail: Tail,
     on_dropped: &mut dyn FnMut(&str, &str),
 ) -> Result<Vec<String>, BootError> {
     let (path, data_dir) = (config.store_path(), config.data_dir.clone());

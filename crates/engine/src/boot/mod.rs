@@ -316,19 +316,8 @@ pub fn init_wal(
 
 /// Writes the first checkpoint of a new store. It holds the initial members, the list of groups,
 /// and each group's state. `initial` is the applied index and term that every group starts at.
+/// The cluster begins at `version`, whose format the store must have.
 pub fn init_store<M: StateMachine>(
-    store: &Store,
-    machines: &mut [(GroupId, M)],
-    initial: (LogIndex, Term),
-    members: Vec<MemberRow>,
-    listed: &BTreeMap<GroupId, GroupInfo>,
-    replicas: &BTreeMap<GroupId, u64>,
-) -> Result<(), StorageError> {
-    init_store_at(ClusterVersion::V1, store, machines, initial, members, listed, replicas)
-}
-
-/// Like `init_store`, for a cluster that begins at `version`. The store must have that version's format.
-pub fn init_store_at<M: StateMachine>(
     version: ClusterVersion,
     store: &Store,
     machines: &mut [(GroupId, M)],

@@ -389,7 +389,7 @@ impl ClusterState {
     }
 
     /// Returns whether the learner `id` is to be promoted once it has caught up. Only the tree
-    /// records this, because a released struct cannot gain a field.
+    /// records this, so `load` skips these rows.
     pub(crate) fn awaits_promotion(tree: &Tree, id: NodeId) -> Result<bool, StorageError> {
         Ok(tree.get(&row(PROMOTION, id.0))?.is_some())
     }

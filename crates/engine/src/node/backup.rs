@@ -2,7 +2,7 @@
 
 use super::group::is_home;
 use super::{Config, Group, Node, StartError, identity};
-use crate::boot::force_new_cluster::{Tail, stand_alone_after};
+use crate::boot::force_new_cluster::{Tail, stand_alone};
 use crate::boot::force_record::{self, ForceRecord};
 use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
@@ -149,7 +149,7 @@ fn force_new_cluster(
     let boot = config.boot_config(machine_type, core, Bootstrap::Never);
     let mut lost = Vec::new();
     let on_dropped = &mut |group: &str, _: &str| lost.push(group.to_string());
-    let left_out = stand_alone_after(RECOVERY_GAP, disk.clone(), boot, Tail::Kept, on_dropped)?;
+    let left_out = stand_alone(disk.clone(), boot, Tail::Kept, RECOVERY_GAP, on_dropped)?;
     record.write_before_start(&*disk)?;
     Ok([lost, left_out].concat())
 }

@@ -58,7 +58,16 @@ impl Member {
             let (send, events) = mpsc::unbounded_channel();
             let sink = Arc::new(move |event| drop(send.send(event)));
             let addrs = vec![addr.to_owned()];
-            match Peers::start(io.clone(), local.clone(), book.clone(), addrs, sink).await {
+            match Peers::start(
+                io.clone(),
+                local.clone(),
+                book.clone(),
+                addrs,
+                sink,
+                Timeouts::default(),
+            )
+            .await
+            {
                 Ok(peers) => return Member { io, peers, book, events },
                 // An earlier listener of this test may still hold the port.
                 Err(error) => assert!(io.clock.now() < deadline, "{error}"),
@@ -197,7 +206,7 @@ async fn a_peer_that_cannot_be_dialed_opens_the_streams_of_both_directions() {
     let chunk = PeerFrame::Node(Bytes::from_static(b"chunk"));
     assert!(a.peers.send_bulk(B, chunk.clone()));
     assert_eq!(b.frame().await, (A, chunk));
-    let mut near = a.peers.tunnel_to(B).unwrap();
+    let mut near = a.peers.connect_tunnel(B).await.unwrap();
     near.write_u8(7).await.unwrap();
     let mut far = b.peers.tunnels().unwrap().recv().await.unwrap();
     assert_eq!(far.read_u8().await.unwrap(), 7);
@@ -365,7 +374,8 @@ async fn a_port_in_use_is_a_typed_error() {
     let book = Arc::new(Mutex::new(PeerBook::new()));
     let local = identity(CLUSTER, B);
     let addrs = vec![a.addr()];
-    let started = Peers::start(a.io.clone(), local, book, addrs, Arc::new(|_| {})).await;
+    let started =
+        Peers::start(a.io.clone(), local, book, addrs, Arc::new(|_| {}), Timeouts::default()).await;
     let StartError::Bind { addr, source } = started.expect_err("the port is taken");
     assert_eq!((addr, source.kind()), (a.addr(), io::ErrorKind::AddrInUse));
 }

@@ -25,8 +25,14 @@ fn a_member_stands_alone_whenever_the_power_fails() {
     for nth in 1..400 {
         let disk = base.fork();
         disk.set_crash_after(nth);
-        let done =
-            force_new_cluster::stand_alone(dyn_disk(&disk), config.clone(), Tail::Kept).is_ok();
+        let done = force_new_cluster::stand_alone(
+            dyn_disk(&disk),
+            config.clone(),
+            Tail::Kept,
+            0,
+            &mut |_, _| {},
+        )
+        .is_ok();
         disk.clear_crash_after();
         disk.crash();
         let member = boot(dyn_disk(&disk), config.clone()).unwrap();
@@ -72,7 +78,7 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
     let held = force_new_cluster::caught_up(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
     assert!(held.core.status(group).is_none(), "its creation is in the log only");
     drop(held);
-    force_new_cluster::stand_alone(dyn_disk(&disk), config, Tail::Kept).unwrap();
+    force_new_cluster::stand_alone(dyn_disk(&disk), config, Tail::Kept, 0, &mut |_, _| {}).unwrap();
     let mut new = Cluster::on_disks(CLUSTER, [(id, disk)], |_| {});
     // The invariants have not seen the log of the old cluster.
     new.disable_invariants();
@@ -87,7 +93,8 @@ fn a_survivor_that_never_registered_can_still_be_rolled_back() {
     let id = old.ids()[0];
     old.crash(id);
     let (disk, mut config) = (old.disk(id).fork(), old.nodes[&id].config.clone());
-    force_new_cluster::stand_alone(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
+    force_new_cluster::stand_alone(dyn_disk(&disk), config.clone(), Tail::Kept, 0, &mut |_, _| {})
+        .unwrap();
     config.core.upgrade.supported = ClusterVersion::LATEST;
     let member = boot(dyn_disk(&disk), config).unwrap();
     assert_eq!(member.state.applier.prepared_version(), ClusterVersion::V1);

@@ -133,14 +133,20 @@ impl<A: Application> World<A> {
             slot.disk.set_crash_after(after_ops);
             // Ignore the result. This attempt either fails at the power failure or finishes before
             // it.
-            let _ = force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::Kept);
+            let _ = force_new_cluster::stand_alone(
+                disk.clone(),
+                config.clone(),
+                Tail::Kept,
+                0,
+                &mut |_, _| {},
+            );
             slot.disk.clear_crash_after();
             slot.disk.crash();
         }
-        let done = force_new_cluster::stand_alone(disk, config, Tail::Kept);
+        let done = force_new_cluster::stand_alone(disk, config, Tail::Kept, 0, &mut |_, _| {});
         self.report.effects.drain(m, &self.slots[m].disk);
         match done {
-            Ok(()) => Ok(()),
+            Ok(_) => Ok(()),
             Err(error) => broken!("stand-alone", format!("member {m}: {error}")),
         }
     }

@@ -5,7 +5,7 @@ use super::format::{Frame, Frames, Manifest, Position};
 use crate::apply::installer::Loading;
 use crate::apply::known_trees;
 use crate::boot::restore::{Destination, Refusal};
-use crate::boot::{BootConfig, Bootstrap, init_store_at, init_wal};
+use crate::boot::{BootConfig, Bootstrap, init_store, init_wal};
 use crate::extension::CoreHooks;
 use crate::extension::opener::{Opener, Replica, Source};
 use crate::io::Disk;
@@ -221,7 +221,7 @@ fn build(
             Replica { group, name, member: identity, applied, installed, source: Source::Snapshot };
         machines.push((group, load(&store, &*opener, replica, part.clone())?));
     }
-    init_store_at(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
+    init_store(version, &store, &mut machines, start, members.clone(), &listed, &replicas)?;
 
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &config.wal_path(), identity, config.wal)?;

@@ -120,7 +120,7 @@ impl<F: Frontend> Streams<F> {
         let cluster = local.cluster;
         let timeouts = Timeouts::new(shared.election_ms.load(Ordering::Relaxed));
         let book = self.book.clone();
-        let peers = Peers::start_with(io.clone(), local, book, listen, sink, timeouts).await?;
+        let peers = Peers::start(io.clone(), local, book, listen, sink, timeouts).await?;
         let _ = self.peers.set(peers);
         self.membership(&root);
         if !self.is_registered(&root) {
@@ -285,14 +285,6 @@ impl<F: Frontend> Streams<F> {
         counters
             .map(|(id, counters)| (id, PeerStatus { counters, is_up: peers.is_up(id) }))
             .collect()
-    }
-    /// Returns the current members that were bootstrapped or restored from different data than this
-    /// member.
-    pub fn mismatched_peers(&self) -> Vec<NodeId> {
-        let refusals = self.refusals().into_iter();
-        let mismatched =
-            refusals.filter(|(_, refusal)| matches!(refusal, Refusal::InitialStateMismatch { .. }));
-        mismatched.map(|((peer, _), _)| peer).collect()
     }
     /// Returns the latest refusal by either side, for each peer that has not connected since.
     pub fn refusals(&self) -> BTreeMap<(NodeId, RefusedBy), Refusal> {

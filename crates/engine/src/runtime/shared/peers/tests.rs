@@ -122,7 +122,10 @@ impl Local {
         let (sender, mut events) = mpsc::unbounded_channel();
         let sink = Arc::new(move |event| drop(sender.send(event)));
         let book = Arc::new(Mutex::new(book));
-        let peers = Peers::start(io.clone(), identity(id), book, Vec::new(), sink).await.unwrap();
+        let peers =
+            Peers::start(io.clone(), identity(id), book, Vec::new(), sink, Timeouts::default())
+                .await
+                .unwrap();
         peers.set_peer(ME, vec![address(ME)]);
         let outcome = async {
             loop {
