@@ -244,8 +244,7 @@ impl Recovery {
 
         let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
         let root = applier.root();
-        let mut core =
-            Core::with_damage(config.core, config.extension, starts, root, orphans, damaged);
+        let mut core = Core::new(config.core, config.extension, starts, root, orphans, damaged);
         core.recovered(applier.prepared_version(), log_starts_amended, batches);
         if !opener.has_own_stores() {
             core.allow_early_apply();

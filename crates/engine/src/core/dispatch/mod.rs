@@ -48,19 +48,8 @@ const REQUESTS_COUNTED_MAX: usize = 1_000;
 impl<M: StateMachine> Core<M> {
     /// Creates the core from the recovered replicas in `starts`. `orphans` holds the Raft logs that
     /// the WAL has for groups that are missing from the store. The `conf` and `applied` fields of
-    /// each orphan are ignored.
-    pub fn new(
-        config: CoreConfig,
-        extension: ConfigOf<M>,
-        starts: Vec<GroupStart<M>>,
-        root: Arc<ClusterState>,
-        orphans: BTreeMap<GroupId, quorate_raft::Boot>,
-    ) -> Core<M> {
-        Core::with_damage(config, extension, starts, root, orphans, Vec::new())
-    }
-
-    /// Like `new`, for Raft logs in which the entries in `damaged` cannot be read.
-    pub(crate) fn with_damage(
+    /// each orphan are ignored. The entries in `damaged` cannot be read.
+    pub(crate) fn new(
         config: CoreConfig,
         extension: ConfigOf<M>,
         starts: Vec<GroupStart<M>>,
