@@ -191,7 +191,7 @@ async fn a_waiter_whose_replica_moves_away_leaves_no_key() {
     let cluster = Cluster::start("moved-waiter", 2, &[]);
     let [member, other] = &cluster.members[..] else { unreachable!() };
     ok(member, &["keyspace", "create", "far", "--replicas=1"]);
-    ok(member, &["keyspace", "place", "far", "--on", &member.name]);
+    ok(member, &["keyspace", "place", "far", "--members", &member.name]);
     let keys = || ok(member, &["--keyspace=far", "get", "l/", "--prefix", "--keys-only"]);
     let grant = async |id| {
         let grant = in_keyspace(pb::LeaseGrantRequest { ttl: 600, id });
@@ -208,7 +208,7 @@ async fn a_waiter_whose_replica_moves_away_leaves_no_key() {
     lock(1).await.unwrap().unwrap();
     let waiter = lock(2);
     wait::until_async("the waiter has its key", async || keys().contains("l/2")).await;
-    ok(member, &["keyspace", "place", "far", "--on", &other.name]);
+    ok(member, &["keyspace", "place", "far", "--members", &other.name]);
 
     waiter.await.unwrap().unwrap_err();
     assert_eq!(keys().trim(), "l/1");
@@ -219,7 +219,7 @@ async fn a_broken_tunnel_asks_for_a_retry_only_if_nothing_was_sent() {
     let mut cluster = Cluster::start("broken-tunnel", 3, &["--client-threads=1"]);
     let [front, _, host] = &mut cluster.members[..] else { unreachable!() };
     ok(front, &["keyspace", "create", "far", "--replicas=1"]);
-    ok(front, &["keyspace", "place", "far", "--on", &host.name]);
+    ok(front, &["keyspace", "place", "far", "--members", &host.name]);
     let put = || {
         let mut client = KvClient::new(channel(&front.client()));
         let request = in_keyspace(pb::PutRequest { key: "k".into(), ..Default::default() });

@@ -100,7 +100,7 @@ fn a_keyspace_moves_ten_times_and_no_request_fails() {
     for on in ["0", "123", "234", "034", "12", "4", "0", "01234", "013", "124"] {
         let on: Vec<&str> =
             on.bytes().map(|n| members[usize::from(n - b'0')].name.as_str()).collect();
-        let output = ok(&members[1], &["keyspace", "place", "t", "--on", &on.join(",")]);
+        let output = ok(&members[1], &["keyspace", "place", "t", "--members", &on.join(",")]);
         assert!(output.starts_with(&format!("t, {}, {}, ", on.len(), on.join(" "))), "{output}");
     }
     IS_DONE.store(true, SeqCst);
@@ -157,7 +157,7 @@ fn a_member_serves_keyspaces_that_it_does_not_host() {
     ctl(here, &["keyspace", "place", "all", "--replicas=1"]).fails("replicated on every member");
     for (name, on) in [("t", &there.name), ("own", &here.name)] {
         ok(here, &["keyspace", "create", name, "--replicas=1"]);
-        ok(here, &["keyspace", "place", name, "--on", on]);
+        ok(here, &["keyspace", "place", name, "--members", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
     // When a member forwards a request, it adds the keyspace's name in the `quorate-via-keyspace`

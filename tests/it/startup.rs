@@ -346,7 +346,7 @@ fn force_new_cluster_logs_each_keyspace_that_it_drops() {
     let [survivor, lost] = &mut cluster.members[..] else { unreachable!("there are two") };
     for (name, on) in [("kept", "m1"), ("gone", "m2")] {
         ok(survivor, &["keyspace", "create", name, "--replicas=1"]);
-        ok(survivor, &["keyspace", "place", name, "--on", on, "--command-timeout=60s"]);
+        ok(survivor, &["keyspace", "place", name, "--members", on, "--command-timeout=60s"]);
     }
     lost.terminate();
     survivor.terminate();

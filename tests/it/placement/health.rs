@@ -34,7 +34,7 @@ fn metric(member: &Member, series: &str) -> Option<u64> {
 /// Creates a keyspace with one key on the members named in `hosts`.
 pub fn create_on(member: &Member, name: &str, hosts: &str) {
     ok(member, &["keyspace", "create", name, "--replicas=1", "--quota=5MB"]);
-    ok(member, &["keyspace", "place", name, "--on", hosts]);
+    ok(member, &["keyspace", "place", name, "--members", hosts]);
     ctl_until(member, &["--keyspace", name, "put", "k", "v"], |ran| ran.code == 0);
 }
 

@@ -21,7 +21,7 @@ fn utl(args: &[&str]) -> CommandOutput {
 /// Creates the keyspace `name` on the members listed in `on`, and sets its key `who` to `name`.
 fn place(at: &Member, name: &str, on: &str) {
     ok(at, &["keyspace", "create", name, "--replicas=1", "--quota=50MB"]);
-    ok(at, &["keyspace", "place", name, "--on", on]);
+    ok(at, &["keyspace", "place", name, "--members", on]);
     ok(at, &["--keyspace", name, "put", "who", name]);
 }
 

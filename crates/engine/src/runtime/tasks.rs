@@ -171,7 +171,6 @@ const THREAD: &str = "a thread";
 
 impl ExitReason {
     /// Returns whether the member has stopped for lack of a task or thread. A restart can help.
-    #[doc(hidden)]
     pub fn is_missing_task(&self) -> bool {
         matches!(self, ExitReason::Storage(StorageError::Io { path, .. }) if path.as_os_str() == THREAD)
     }

@@ -1,12 +1,16 @@
 use super::*;
 use crate::types::{ConfState, Term};
-use quorate_storage::btree::Store;
+use quorate_storage::btree::{CheckpointJob, Store};
 
 const A: GroupId = GroupId(2);
 const B: GroupId = GroupId(3);
 
 fn snapshot(index: u64) -> SnapshotMeta {
     SnapshotMeta { index: LogIndex(index), term: Term(1), conf: ConfState::default() }
+}
+
+fn job() -> CheckpointJob {
+    Store::in_memory().begin_checkpoint_of(BTreeSet::new(), Vec::new(), Default::default())
 }
 
 #[test]
@@ -73,7 +77,7 @@ fn a_job_waits_for_the_wal_and_for_each_store() {
     let mut syncs = Syncs::default();
     syncs.follow_wal(WalNews::Behind);
     syncs.require(Saving::Sync, A);
-    assert!(syncs.delay(Store::in_memory().begin_empty_checkpoint()));
+    assert!(syncs.delay(job()));
 
     syncs.dismiss(Saving::Sync, A);
     assert!(syncs.take_job().is_none());
@@ -88,7 +92,7 @@ fn a_cancelled_checkpoint_leaves_its_changes_to_the_next() {
     checkpoints.count_catalogue_change();
     checkpoints.begin(&facts);
     checkpoints.syncs.require(Saving::Sync, A);
-    checkpoints.syncs.delay(Store::in_memory().begin_empty_checkpoint());
+    checkpoints.syncs.delay(job());
 
     checkpoints.cancel_if_unsynced();
     assert!(checkpoints.syncs.take_job().is_some());
