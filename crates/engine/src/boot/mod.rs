@@ -17,12 +17,9 @@ pub mod damage;
 pub mod engine;
 mod error;
 pub mod force_new_cluster;
-#[doc(hidden)]
 pub mod force_record;
 mod left_out;
-#[doc(hidden)]
 pub mod marker_file;
-#[doc(hidden)]
 pub mod probation;
 mod recovery;
 pub mod restore;
@@ -319,20 +316,8 @@ pub fn init_wal(
 
 /// Writes the first checkpoint of a new store. It holds the initial members, the list of groups,
 /// and each group's state. `initial` is the applied index and term that every group starts at.
+/// The cluster begins at `version`, whose format the store must have.
 pub fn init_store<M: StateMachine>(
-    store: &Store,
-    machines: &mut [(GroupId, M)],
-    initial: (LogIndex, Term),
-    members: Vec<MemberRow>,
-    listed: &BTreeMap<GroupId, GroupInfo>,
-    replicas: &BTreeMap<GroupId, u64>,
-) -> Result<(), StorageError> {
-    init_store_at(ClusterVersion::V1, store, machines, initial, members, listed, replicas)
-}
-
-/// Like `init_store`, for a cluster that begins at `version`. The store must have that version's format.
-#[doc(hidden)]
-pub fn init_store_at<M: StateMachine>(
     version: ClusterVersion,
     store: &Store,
     machines: &mut [(GroupId, M)],
