@@ -19,9 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::encoding::{
     Boxed, ByteString, Encoding, Fixed64, Flag, List, Nested, Variant, Zigzag,
 };
-use quorate_engine::codec::proposal::{
-    FORMAT, decode_cluster_command, encode_cluster_command, encode_header,
-};
+use quorate_engine::codec::proposal::{FORMAT, decode_cluster_command, encode_header};
 use quorate_engine::codec::reader::{DecodeError, Reader};
 use quorate_engine::codec::table::{Tagged, Versioned, wire_table};
 use quorate_engine::codec::varint::{put_bytes, put_varint, put_zigzag};
@@ -134,7 +132,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
         AnyCommand::Root(command) => {
             let mut out = BytesMut::new();
             encode_envelope(proposal.id, proposal.caller.as_ref(), &mut out);
-            encode_cluster_command(command, &mut out);
+            quorate_engine::codec::proposal::encode_cluster_command(command, &mut out);
             out.freeze()
         }
     }

@@ -1,4 +1,4 @@
-//! The replicas whose state machines have failed (`apply/failures.rs`).
+//! The replicas whose state machines have failed (`apply/applier/failures.rs`).
 //!
 //! Such a replica applies nothing, but still votes and stores entries, so its group keeps its fault
 //! tolerance for a while.
