@@ -63,11 +63,12 @@ impl MovableObserver {
                 Ok(None) => continue,
                 // A stream that had stayed would need no quorum to go on waiting.
                 Err(status) if self.has_just_moved && self.is_passing(&status) => {
-                    self.detour.as_ref().expect("the stream has moved").pause().await;
+                    self.recover().await;
                     continue;
                 }
                 // An open stream outlasts a loss of the quorum, even if it has to read its leader again.
                 Err(status) if self.sent.is_some() && errors::is_timeout(&status) => {
+                    self.recover().await;
                     continue;
                 }
                 Err(status) => return Err(status),
@@ -85,6 +86,17 @@ impl MovableObserver {
             self.sent = response.kv.clone();
             self.gap_since = None;
             return Ok(response);
+        }
+    }
+
+    /// Pauses after a read that has failed here, and then moves if that helps. A member with a full disk fails its
+    /// reads at once, so the stream would otherwise spin, and never wait long enough to move.
+    async fn recover(&mut self) {
+        let node = &self.local.recipe.node;
+        node.sleep_until(node.now() + node.election_timeout() / 2).await;
+
+        if let Some(host) = self.detour.as_ref().and_then(Detour::substitute) {
+            self.move_to(host).await;
         }
     }
 
