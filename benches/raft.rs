@@ -81,7 +81,7 @@ impl Cluster {
 
     fn propose(&mut self, data: Vec<Bytes>) {
         let expected = self.applied + NODES * data.len() as u64;
-        self.run(NodeId(1), Input::Propose { data });
+        self.run(NodeId(1), Input::Propose { term: Term::ZERO, data });
         assert_eq!(self.applied, expected, "everyone has applied it");
     }
 }

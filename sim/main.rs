@@ -2,8 +2,6 @@
 //! checkers in the world of `quorate_dst`. Its `servers` tier adds the async runtime, the peer
 //! connections and gRPC. `applications` runs other state machines, and `threads` one member's threads.
 
-#![allow(clippy::disallowed_macros, reason = "Clippy ignores a narrower exception for bank.rs")]
-
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 

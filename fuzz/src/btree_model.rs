@@ -47,7 +47,7 @@ fn run_until_crash(store: &Store, durable: &mut Model, draws: &mut Draws<'_>) ->
                 let (from, to) = (draws.below(256), draws.below(256));
                 tree.pack(&key(from.min(to)), &key(from.max(to)));
             }
-            20 if checkpoint.is_none() => tree.spill().expect(HEALTHY),
+            20 if checkpoint.is_none() => _ = tree.spill().expect(HEALTHY),
             21 => store.enforce_cache_limit(),
             22 | 23 if old_views.len() < OLD_VIEWS_MAX => {
                 old_views.push((tree.view(), model.clone()))

@@ -1,4 +1,4 @@
-//! The bank example of release 0.2 on `Node`, with the engine's start-up code and async runtime.
+//! A bank on `Node`, with the engine's start-up code and async runtime.
 //!
 //! The scenario has a cluster of its own, which begins with one to three members and grows to three.
 //! Then one loses its disk, and must be refused until it has been replaced.
@@ -6,11 +6,7 @@
 //! promotion is reported.
 //! Before all that, members may be started with configurations that contradict each other.
 
-#[allow(dead_code, reason = "only the example's state machine runs here")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-#[path = "../../tests/compat/bank.rs"]
-mod bank;
-
+use super::embedded_bank::{Add, Bank};
 use super::launch::peer_url;
 use super::lost_disk::REACHED_US;
 use super::operator::is_refused;
@@ -22,7 +18,6 @@ use super::select::{First, race};
 use super::world::{Process, Role, World};
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
-use bank::{Add, Bank};
 use madsim::runtime::Handle;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;

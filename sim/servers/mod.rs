@@ -29,6 +29,7 @@ mod direct_clients;
 mod disk;
 mod early_clients;
 mod embedded;
+mod embedded_bank;
 mod export;
 mod failure;
 mod final_checks;

@@ -106,7 +106,7 @@ impl Frontend {
         unreported: Option<&KeyRange>,
     ) {
         match self.watch_hubs.get_mut(&group) {
-            Some(watch_hub) => watch_hub.publish_within(events, unreported),
+            Some(watch_hub) => watch_hub.publish(events, unreported),
             None => self.create_watch_hub(group, events.revision),
         }
     }

@@ -269,7 +269,7 @@ impl Frontend for KvFrontend {
             }
             KvEffect::Events { group, events, unreported } => {
                 if let Some(slot) = shared.slot(group) {
-                    lock(&slot.frontend.watches).publish_within(events, unreported.as_ref());
+                    lock(&slot.frontend.watches).publish(events, unreported.as_ref());
                 }
             }
             KvEffect::Count(group, counting) => count_deletion(shared, group, counting),

@@ -167,7 +167,7 @@ impl WatchRegistry {
     ///
     /// If `new` lacks its last events, `unreported` is their key range, so only the watchers of that
     /// range have to catch up from the MVCC history. If it is `None`, all watchers have to.
-    pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
+    pub fn publish(&mut self, new: Events, unreported: Option<&KeyRange>) {
         self.hub.begin_batch();
         if !new.has_leapt || unreported.is_some() {
             for (_, events) in new.events {

@@ -9,6 +9,7 @@ use http_body::Frame;
 use quorate_engine::io::BoxFuture;
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::connection::Connection;
+use quorate_etcd_api::grpc::framing::{PREFIX_BYTES, Prefix};
 use quorate_kv::types::ApiError;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -127,9 +128,11 @@ impl http_body::Body for Limited {
                 Some(Ok(frame)) if self.budget.is_some() => frame,
                 other => return Poll::Ready(other),
             };
-            self.prefix.extend(frame.data_ref().into_iter().flatten().take(5));
-            let [_, a, b, c, d, ..] = self.prefix[..] else { return Poll::Ready(Some(Ok(frame))) };
-            let bytes = u32::from_be_bytes([a, b, c, d]) as usize;
+
+            self.prefix.extend(frame.data_ref().into_iter().flatten().take(PREFIX_BYTES));
+            let Some(Prefix { message_bytes: bytes, .. }) = Prefix::decode(&self.prefix) else {
+                return Poll::Ready(Some(Ok(frame)));
+            };
             let Some(budget) = self.budget.take().filter(|_| bytes > UNCOUNTED_BYTES) else {
                 return Poll::Ready(Some(Ok(frame)));
             };

@@ -15,6 +15,7 @@ use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::force_record::{self, ForceRecord};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Io, OverlayDisk, TaskKind};
+use quorate_engine::transport::Timeouts;
 use quorate_engine::transport::roster;
 use quorate_engine::types::url::Url;
 use quorate_kv::BootConfig;
@@ -171,7 +172,8 @@ async fn reachable(
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
             let (task_io, (sender, answer)) = (io.clone(), oneshot::channel());
             let probe = async move {
-                let roster = roster::ask_scaled(&task_io, &url.address(), election_ms).await;
+                let roster =
+                    roster::ask(&task_io, &url.address(), Timeouts::new(election_ms)).await;
                 let _ = sender.send(roster.is_ok_and(|roster| roster.cluster == cluster));
             };
             io.tasks.spawn("probe-member", TaskKind::Shared, Box::pin(probe));

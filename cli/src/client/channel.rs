@@ -3,6 +3,7 @@
 use crate::common::progress::Progress;
 use bytes::Bytes;
 use http_body::Frame;
+use quorate::api::grpc::framing::{PREFIX_BYTES, Prefix};
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -72,7 +73,7 @@ impl http_body::Body for RangeBody {
             && let Some(data) = frame.data_ref()
         {
             let begin = || {
-                let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
+                let total = (PREFIX_BYTES + Prefix::decode(data)?.message_bytes) as u64;
                 (total >= LARGE_RANGE_BYTES).then(|| Progress::of_bytes("get", total))
             };
             if let Some(progress) = self.progress.get_or_insert_with(begin) {

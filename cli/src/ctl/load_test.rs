@@ -88,17 +88,16 @@ impl<const WHAT: char> Load<WHAT> {
     async fn must_be_empty(&self, ctl: &Ctl) -> CommandResult {
         let (key, range_end) = self.range()?;
         let request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
-        match ctl.kv().await?.range(request).await?.into_inner().kvs.is_empty() {
-            true => Ok(()),
-            false => {
-                let quoted = go_quote::quote(self.prefix.as_bytes());
-                let why = format!(
-                    "prefix {quoted} has keys. Delete with 'etcdctl del --prefix {}' first",
-                    quorate::shell::operand(&self.prefix)
-                );
-                Err(Failure::new(INVALID_INPUT, why))
-            }
+        if ctl.kv().await?.range(request).await?.into_inner().kvs.is_empty() {
+            return Ok(());
         }
+
+        let quoted = go_quote::quote(self.prefix.as_bytes());
+        let why = format!(
+            "prefix {quoted} has keys. Delete with 'etcdctl del --prefix {}' first",
+            quorate::shell::operand(&self.prefix)
+        );
+        Err(Failure::new(INVALID_INPUT, why))
     }
 
     /// Runs `clients` concurrent clients, which together make one put for each number received from
@@ -122,6 +121,7 @@ impl<const WHAT: char> Load<WHAT> {
                     let Some(key_number) = key_numbers.lock().await.recv().await else {
                         return report;
                     };
+
                     // Hash the key's sequence number, so that the keys are spread evenly over the
                     // key range.
                     let name = key_number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -132,6 +132,7 @@ impl<const WHAT: char> Load<WHAT> {
                         value: value.into(),
                         ..Default::default()
                     };
+
                     let begun = Instant::now();
                     match client.put(request).await {
                         Ok(_) => report.took.push(begun.elapsed().as_secs_f64()),
@@ -140,6 +141,7 @@ impl<const WHAT: char> Load<WHAT> {
                 }
             });
         }
+
         let mut all = Report::default();
         while let Some(report) = running.join_next().await {
             let report = report.map_err(|error| error.to_string())?;
@@ -152,6 +154,7 @@ impl<const WHAT: char> Load<WHAT> {
     async fn perf(&self, ctl: &Ctl) -> CommandResult {
         let (clients, rate) = self.size(&PERF)?;
         self.must_be_empty(ctl).await?;
+
         let (sender, key_numbers) = mpsc::channel(clients);
         let begun = Instant::now();
         let feed = async move {
@@ -167,35 +170,17 @@ impl<const WHAT: char> Load<WHAT> {
             }
         };
         tokio::spawn(feed);
+
         let report = self.write(ctl, clients, 1024, 256, key_numbers).await?;
-        let seconds = begun.elapsed().as_secs_f64();
-        let count = report.took.len() as f64;
-        let mean = report.took.iter().sum::<f64>() / count.max(1.0);
-        let squares = report.took.iter().map(|took| (took - mean).powi(2)).sum::<f64>();
-        let deviation = (squares / count.max(1.0)).sqrt();
-        let slowest = report.took.iter().copied().fold(0.0, f64::max);
-        let per_second = count / seconds;
-        let writes = per_second as u64 + 1;
-        let verdicts = [
-            match per_second / rate as f64 > 0.9 {
-                true => Ok(format!("PASS: Throughput is {writes} writes/s")),
-                false => Err(format!("FAIL: Throughput too low: {writes} writes/s")),
-            },
-            match slowest <= 0.5 {
-                true => Ok(format!("PASS: Slowest request took {slowest:.6}s")),
-                false => Err(format!("Slowest request took too long: {slowest:.6}s")),
-            },
-            match deviation <= 0.1 {
-                true => Ok(format!("PASS: Stddev is {deviation:.6}s")),
-                false => Err(format!("Stddev too high: {deviation:.6}s")),
-            },
-        ];
+        let verdicts = report.verdicts(rate, begun.elapsed());
+
         let mut is_good = report.has_no_errors()?;
         for verdict in verdicts {
             is_good &= verdict.is_ok();
             say!("{}", verdict.unwrap_or_else(|bad| bad));
         }
         say!("{}", if is_good { "PASS" } else { "FAIL" });
+
         self.clean_up(ctl).await?;
         if is_good { Ok(()) } else { Err(Failure::silent(1)) }
     }
@@ -208,6 +193,7 @@ impl<const WHAT: char> Load<WHAT> {
             "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, \
              {clients} concurrent clients]."
         );
+
         let (sender, key_numbers) = mpsc::channel(clients);
         let feed = async move {
             let mut progress = Progress::of_steps("check datascale", keys);
@@ -221,11 +207,13 @@ impl<const WHAT: char> Load<WHAT> {
         tokio::spawn(feed);
         let report = self.write(ctl, clients, 512, 512, key_numbers).await?;
         let after = resident_bytes(ctl, "after").await?;
+
         let is_good = report.has_no_errors()?;
         if is_good {
             let used = (after - before) / f64::from(1 << 20);
             say!("PASS: Approximate system memory used : {used:.2} MB.");
         }
+
         self.clean_up(ctl).await?;
         if is_good { Ok(()) } else { Err(Failure::silent(1)) }
     }
@@ -237,12 +225,14 @@ impl<const WHAT: char> Load<WHAT> {
         let (key, range_end) = self.range()?;
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
         let gone = client.delete_range(request).await?.into_inner();
+
         if self.auto_compact {
             let revision = gone.header.unwrap_or_default().revision;
             say!("Compacting with revision {revision}");
             client.compact(pb::CompactionRequest { revision, physical: true }).await?;
             say!("Compacted with revision {revision}");
         }
+
         if self.auto_defrag {
             for endpoint in ctl.connection.resolve_endpoints().await? {
                 let quoted = go_quote::quote(endpoint.as_bytes());
@@ -257,6 +247,36 @@ impl<const WHAT: char> Load<WHAT> {
 }
 
 impl Report {
+    /// Judges the writes of `check perf`, by etcdctl's limits and in its words.
+    fn verdicts(&self, rate: u64, duration: Duration) -> [Result<String, String>; 3] {
+        let count = self.took.len() as f64;
+        let per_second = count / duration.as_secs_f64();
+        let writes = per_second as u64 + 1;
+
+        let slowest = self.took.iter().copied().fold(0.0, f64::max);
+        let mean = self.took.iter().sum::<f64>() / count.max(1.0);
+        let squares = self.took.iter().map(|took| (took - mean).powi(2)).sum::<f64>();
+        let deviation = (squares / count.max(1.0)).sqrt();
+
+        [
+            if per_second / rate as f64 > 0.9 {
+                Ok(format!("PASS: Throughput is {writes} writes/s"))
+            } else {
+                Err(format!("FAIL: Throughput too low: {writes} writes/s"))
+            },
+            if slowest <= 0.5 {
+                Ok(format!("PASS: Slowest request took {slowest:.6}s"))
+            } else {
+                Err(format!("Slowest request took too long: {slowest:.6}s"))
+            },
+            if deviation <= 0.1 {
+                Ok(format!("PASS: Stddev is {deviation:.6}s"))
+            } else {
+                Err(format!("Stddev too high: {deviation:.6}s"))
+            },
+        ]
+    }
+
     /// Prints the errors, and returns true if there were none.
     fn has_no_errors(&self) -> Result<bool, Failure> {
         if !self.errors.is_empty() {
@@ -276,6 +296,7 @@ async fn resident_bytes(ctl: &Ctl, when: &str) -> Result<f64, Failure> {
     if let Some(series) = Series::named(&metrics, "process_resident_memory_bytes").next() {
         return Ok(series.value);
     }
+
     say!("FAIL: Could not read process_resident_memory_bytes {when} the put operations.");
     Err(Failure::silent(1))
 }

@@ -253,7 +253,7 @@ impl<'a> Fuzz<'a> {
     fn host(&mut self) -> Option<Input> {
         Some(match self.draws.below(16) {
             0..=2 => Input::Tick,
-            3 => Input::Propose { data: vec![Bytes::from_static(b"own")] },
+            3 => Input::Propose { term: Term::ZERO, data: vec![Bytes::from_static(b"own")] },
             4 => {
                 let kinds =
                     [ConfChangeKind::AddVoter, ConfChangeKind::AddLearner, ConfChangeKind::Remove];

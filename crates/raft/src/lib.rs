@@ -35,7 +35,8 @@
 //!
 //! let mut effects = Effects::new();
 //! let mut applied = Vec::new();
-//! for request in [Input::Campaign, Input::Propose { data: vec![Bytes::from("hello")] }] {
+//! let proposal = Input::Propose { term: Term::ZERO, data: vec![Bytes::from("hello")] };
+//! for request in [Input::Campaign, proposal] {
 //!     let mut inputs = VecDeque::from([request]);
 //!     while let Some(input) = inputs.pop_front() {
 //!         replica.step(input, &mut effects);
@@ -361,13 +362,10 @@ pub enum Input {
     /// itself.
     Message(Message),
     /// Proposes commands for the log. A follower forwards them to its leader.
+    ///
+    /// The commands enter the log in `term` or not at all. They are therefore lost if an entry of a later term
+    /// commits without them.
     Propose {
-        /// The encoded commands, one per entry.
-        data: Vec<Bytes>,
-    },
-    /// Like `Propose`, but the commands enter the log in `term` or not at all. They are therefore lost
-    /// if an entry of a later term commits without them.
-    ProposeInTerm {
         /// The only term in which the commands may be appended. Term 0 stands for any term.
         term: Term,
         /// The encoded commands, one per entry.

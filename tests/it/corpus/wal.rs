@@ -62,7 +62,7 @@ fn log_in_format(format: u32, batches: u64, trim: u64, data_bytes: usize) -> Fil
         WalIdentity { cluster: ClusterId(1), node: NodeId(2), incarnation: Incarnation(3) };
     let options = WalOptions { segment_bytes: 1024, spare_segments: 1 };
     let mut wal = Wal::create(Arc::new(disk.clone()), dir, identity, options).expect("a new log");
-    wal.raise_format_to(format).expect("a healthy disk");
+    wal.raise_format(format).expect("a healthy disk");
     let entry = |term, index, kind, data: Vec<u8>| Entry {
         term: Term(term),
         index: LogIndex(index),
@@ -92,7 +92,7 @@ fn log_in_format(format: u32, batches: u64, trim: u64, data_bytes: usize) -> Fil
             _ => records.push(Record::HardState { group: busy, hard }),
         }
         let stored_twice = if format >= 4 { &[busy][..] } else { &[] };
-        let is_written = wal.try_write_irreplaceable(&Batch { records }, stored_twice);
+        let is_written = wal.try_write(&Batch { records }, stored_twice);
         assert!(is_written.expect("a healthy disk"));
         wal.sync().expect("a healthy disk");
     }

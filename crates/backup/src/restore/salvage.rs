@@ -339,7 +339,7 @@ fn copy_intact(
     let mut trees = vec![(GroupId::ROOT, kind, cluster.view())];
     let mut losses = Vec::new();
     for &group in metas.keys() {
-        let (mut keyspace, lost) = Keyspace::salvage_with(group, from, others, &into)?;
+        let (mut keyspace, lost) = Keyspace::salvage(group, from, others, &into)?;
         trees.extend(
             flushed_trees(&mut keyspace)?.into_iter().map(|(kind, view)| (group, kind, view)),
         );

@@ -116,23 +116,6 @@ impl Contents {
         }
     }
 
-    /// Returns the default keyspace and the membership of a running member, without named
-    /// keyspaces.
-    pub fn of_default(node: &impl RunningMember) -> Contents {
-        node.default_contents()
-    }
-
-    /// Returns the snapshot contents of a running member. If `node` is a named keyspace's handle,
-    /// the result has only that keyspace, as if it were a cluster of its own. If `node` is the
-    /// default keyspace's handle, the result has all keyspaces on this member except those being
-    /// restored.
-    ///
-    /// Fails if one of those keyspaces is evicted from memory, or if its local replica has not yet
-    /// applied the last part of a restore.
-    pub fn of_node(node: &impl RunningMember) -> Result<Contents, ApiError> {
-        node.contents()
-    }
-
     /// Returns the keyspaces of a store file, without any membership.
     pub fn of_store(store: &StoreSource) -> Result<Contents, StorageError> {
         Ok(Contents {
@@ -143,20 +126,5 @@ impl Contents {
             applied: LogIndex::ZERO,
             term: Term::ZERO,
         })
-    }
-}
-
-/// The server's `NodeHandle`, which this crate cannot name.
-pub trait RunningMember {
-    fn default_contents(&self) -> Contents;
-    fn contents(&self) -> Result<Contents, ApiError>;
-}
-
-impl<T: std::ops::Deref<Target: RunningMember>> RunningMember for T {
-    fn default_contents(&self) -> Contents {
-        (**self).default_contents()
-    }
-    fn contents(&self) -> Result<Contents, ApiError> {
-        (**self).contents()
     }
 }

@@ -47,7 +47,7 @@ mod writer;
 pub use crate::restore::{MissingKeyspace, Timestamp, WalSource};
 pub use changes::{Change, Changes};
 pub use chunks::LoadChunks;
-pub use contents::{Contents, RunningMember};
+pub use contents::Contents;
 pub use directory::EtcdDirectory;
 pub use image::Image;
 pub use reader::{Checksum, Series, Snapshot, open_snapshot};

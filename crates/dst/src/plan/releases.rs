@@ -10,7 +10,7 @@ use quorate_engine::types::version::ClusterVersion;
 pub const NEW: ClusterVersion = ClusterVersion::LATEST;
 
 /// Returns the cluster version of the release from which the run upgrades. That is most often the
-/// previous release.
+/// previous release. An earlier one keeps the cluster at a version that an old data directory may still have.
 pub fn old_release(plan: &Plan) -> ClusterVersion {
     let mut rng = plan.stream("old-release");
     if rng.chance(1, 3) {

@@ -135,31 +135,10 @@ pub fn decode_conf_change(bytes: &Bytes) -> Result<ConfChange, DecodeError> {
     Ok(change)
 }
 
-/// Appends a Raft snapshot's index, term and configuration.
-pub fn encode_snapshot_meta(meta: &SnapshotMeta, out: &mut BytesMut) {
-    Nested::put(meta, out);
-}
-
-/// Decodes what `encode_snapshot_meta` wrote.
-pub fn decode_snapshot_meta(r: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
-    Nested::read(r, "snapshot metadata")
-}
-
-/// Appends an entry: `kind | term | index | data`. The data comes last, so that a writer can avoid
-/// copying it.
-pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
-    Nested::put(entry, out);
-}
-
-/// Returns the number of bytes that `encode_entry` writes.
+/// Returns the number of bytes that an entry takes: `kind | term | index | data`.
 pub fn entry_bytes(entry: &Entry) -> usize {
     let data = entry.data.len();
     1 + varint_len(entry.term.0) + varint_len(entry.index.0) + varint_len(data as u64) + data
-}
-
-/// Decodes what `encode_entry` wrote.
-pub fn decode_entry(r: &mut Reader<'_>) -> Result<Entry, DecodeError> {
-    Nested::read(r, "entry")
 }
 
 /// Appends a Raft message: `group | from u64 | to u64 | term | tag | fields of the body`.

@@ -6,16 +6,24 @@ use super::proposal::{decode_cluster_command, encode_cluster_command};
 use super::raft::*;
 use super::varint::{put_varint, put_zigzag, split_varint, varint_len};
 use super::{DecodeError, Reader};
-use crate::types::ClusterCommand;
 use crate::types::group::LoadId;
+use crate::types::{ClusterCommand, Entry};
 use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_raft::types::message::SnapshotMeta;
 
 fn encoded<T>(value: &T, encode: impl Fn(&T, &mut BytesMut)) -> Bytes {
     let mut out = BytesMut::new();
     encode(value, &mut out);
     out.freeze()
+}
+
+fn read_nested<T>(r: &mut Reader<'_>) -> Result<T, DecodeError>
+where
+    Nested: Encoding<T>,
+{
+    Nested::read(r, "value")
 }
 
 /// Decodes all of `bytes`.
@@ -95,10 +103,10 @@ proptest! {
         message in any_of::message(),
     ) {
         round_trip(&conf, encode_conf_state, decode_conf_state)?;
-        round_trip(&meta, encode_snapshot_meta, decode_snapshot_meta)?;
-        round_trip(&entry, encode_entry, decode_entry)?;
+        round_trip(&meta, Nested::put, read_nested::<SnapshotMeta>)?;
+        round_trip(&entry, Nested::put, read_nested::<Entry>)?;
         round_trip(&message, encode_message, decode_message)?;
-        prop_assert_eq!(encoded(&entry, encode_entry).len(), entry_bytes(&entry));
+        prop_assert_eq!(encoded(&entry, Nested::put).len(), entry_bytes(&entry));
         prop_assert!(encoded(&message, encode_message).len() >= MESSAGE_BYTES_MIN);
     }
 
@@ -125,8 +133,8 @@ proptest! {
     fn garbage_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         canonical(&bytes, encode_conf_state, decode_conf_state)?;
-        canonical(&bytes, encode_snapshot_meta, decode_snapshot_meta)?;
-        canonical(&bytes, encode_entry, decode_entry)?;
+        canonical(&bytes, Nested::put, read_nested::<SnapshotMeta>)?;
+        canonical(&bytes, Nested::put, read_nested::<Entry>)?;
         canonical(&bytes, encode_message, decode_message)?;
         canonical(&bytes, encode_member, decode_member)?;
         let _ = decode_conf_change(&bytes);

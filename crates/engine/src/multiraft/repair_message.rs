@@ -194,15 +194,3 @@ wire_table! {
         from: ByteString,
     }
 }
-
-impl RepairMessage {
-    /// Appends the message's encoding.
-    pub fn encode(&self, out: &mut BytesMut) {
-        Nested::put(self, out);
-    }
-
-    /// Reads what `encode` wrote.
-    pub fn read(r: &mut Reader<'_>) -> Result<RepairMessage, DecodeError> {
-        Nested::read(r, "repair message")
-    }
-}

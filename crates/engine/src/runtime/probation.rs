@@ -154,7 +154,7 @@ async fn exclusion_at<F: Frontend>(
 
     for url in &unseen.peer_urls {
         let addr = address_of(url);
-        let Ok(list) = roster::ask_with(io, &addr, timeouts).await else { continue };
+        let Ok(list) = roster::ask(io, &addr, timeouts).await else { continue };
         if list.cluster != cluster
             || !identity::is_older_cluster(cluster, &list.members, root, node, unseen)
         {
@@ -330,7 +330,7 @@ impl<F: Frontend> CallerCheck<F> {
         };
         let timeouts = timeouts(&self.shared);
         for addr in addrs {
-            let Ok(list) = roster::ask_with(&self.shared.io, addr, timeouts).await else {
+            let Ok(list) = roster::ask(&self.shared.io, addr, timeouts).await else {
                 continue;
             };
             let (here, others): (Vec<&Member>, Vec<_>) =

@@ -71,8 +71,6 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
             tracing::warn!(
                 "remote-peer-addr" = addr,
                 "left-out" = left_out,
-                // The name that earlier releases gave this field.
-                "not-logged" = left_out,
                 "too many inbound peer connections; closed a new one"
             );
         }

@@ -23,7 +23,7 @@ pub async fn lost_directory(
 ) -> Result<(), StreamError> {
     let Some(addr) = peer.peer_urls.first().map(|url| address_of(url)) else { return Ok(()) };
     // A peer that does not know the registered directory yet might accept this one.
-    let list = roster::ask(io, &addr).await?;
+    let list = roster::ask(io, &addr, Timeouts::default()).await?;
     if !list.members.iter().any(|member| member.id == node && !member.client_urls.is_empty()) {
         return Ok(());
     }

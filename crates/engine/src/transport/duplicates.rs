@@ -34,7 +34,7 @@ pub async fn check(inner: &Inner, hello: &Hello, began: Mono) -> Option<Refusal>
     let addr = peer.addrs().into_iter().next()?;
     let timeouts = inner.ctx.timeouts;
     let deadline = io.clock.now() + timeouts.inquiry();
-    let list = until(&*io.clock, deadline, roster::ask_with(io, &addr, timeouts)).await;
+    let list = until(&*io.clock, deadline, roster::ask(io, &addr, timeouts)).await;
     let at_url = list.and_then(|list| tags::process(&list.ok()?.server_version));
 
     let mut slot = lock(&peer.incumbent);

@@ -217,16 +217,6 @@ wire_table! {
     }
 }
 
-/// Appends a roster.
-pub fn encode_roster(roster: &Roster, out: &mut BytesMut) {
-    Nested::put(roster, out);
-}
-
-/// Decodes what `encode_roster` wrote.
-pub fn decode_roster(r: &mut Reader<'_>) -> Result<Roster, DecodeError> {
-    Nested::read(r, "roster")
-}
-
 /// Minimum size of an encoded member: an ID, an empty name, two empty lists and two flags.
 const MEMBER_BYTES_MIN: usize = 13;
 
@@ -255,16 +245,16 @@ mod tests {
         #[test]
         fn what_is_answered_is_what_arrives(roster in <Nested as Encoding<Roster>>::arbitrary()) {
             let mut bytes = BytesMut::new();
-            encode_roster(&roster, &mut bytes);
+            Nested::put(&roster, &mut bytes);
             let bytes = bytes.freeze();
             let mut r = Reader::new(&bytes);
-            prop_assert_eq!(decode_roster(&mut r), Ok(roster));
+            prop_assert_eq!(Nested::read(&mut r, "roster"), Ok(roster));
             prop_assert_eq!(r.finish(), Ok(()));
         }
 
         #[test]
         fn any_bytes_are_an_answer_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode_roster(&mut Reader::new(&Bytes::from(bytes)));
+            let _: Result<Roster, _> = Nested::read(&mut Reader::new(&Bytes::from(bytes)), "roster");
         }
     }
 

@@ -60,4 +60,4 @@ pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
 pub use state::Tunnel;
 pub(crate) use state::UnknownCaller;
-pub(crate) use timeouts::Timeouts;
+pub use timeouts::Timeouts;

@@ -11,8 +11,8 @@
 //! `PEER_ROSTER_BYTES_MAX` is neither sent nor read, and any reply is either decoded completely or
 //! rejected. The caller decides what to do with it.
 
+pub use super::frame::Roster;
 use super::frame::{Greeting, decode_greeting};
-pub use super::frame::{Roster, decode_roster, encode_roster};
 use super::handshake::PROTOCOL_VERSION;
 use super::timeouts::Timeouts;
 use super::wire::{FrameReader, StreamError, dial, greeting_bytes, write};
@@ -20,21 +20,7 @@ use crate::io::{Io, until};
 use crate::types::limits;
 
 /// Requests the member list from the member at `addr` (`host:port`).
-pub async fn ask(io: &Io, addr: &str) -> Result<Roster, StreamError> {
-    ask_with(io, addr, Timeouts::default()).await
-}
-
-/// Like `ask`, with timeouts that grow with the election timeout.
-pub async fn ask_scaled(io: &Io, addr: &str, election_ms: u64) -> Result<Roster, StreamError> {
-    ask_with(io, addr, Timeouts::new(election_ms)).await
-}
-
-/// Like `ask`, with other timeouts than those of the default election timeout.
-pub(crate) async fn ask_with(
-    io: &Io,
-    addr: &str,
-    timeouts: Timeouts,
-) -> Result<Roster, StreamError> {
+pub async fn ask(io: &Io, addr: &str, timeouts: Timeouts) -> Result<Roster, StreamError> {
     let clock = &*io.clock;
     let mut connection = dial(io, addr, timeouts).await?;
     let question = greeting_bytes(&Greeting::Question { protocol_version: PROTOCOL_VERSION });

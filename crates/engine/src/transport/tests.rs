@@ -6,6 +6,7 @@ use super::*;
 use crate::codec::arbitrary;
 use crate::codec::frame::{Framing, put_frame, split_frame};
 use crate::io::{Connection, Io, tokio_backend, until};
+use crate::transport::Timeouts;
 use crate::types::{
     ClusterId, Entry, EntryKind, GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId,
     Term, limits,
@@ -168,17 +169,17 @@ async fn messages(member: &mut Member, count: usize) -> Vec<Message> {
 #[tokio::test]
 async fn frames_pass_in_both_directions_and_in_order() {
     let (mut a, mut b) = pair().await;
-    assert!(b.peers.send(A, PeerFrame::Node(Bytes::from_static(b"from b"))));
+    assert!(b.peers.send_all(A, [PeerFrame::Node(Bytes::from_static(b"from b"))]));
     assert_eq!(a.frame().await, (B, PeerFrame::Node(Bytes::from_static(b"from b"))));
 
     let sent: Vec<Message> = (1..=200).map(|i| append(i, 100)).collect();
     for message in &sent {
-        assert!(a.peers.send(B, PeerFrame::Raft(vec![message.clone()])));
+        assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![message.clone()])]));
     }
     assert_eq!(messages(&mut b, 200).await, sent);
 
     let large = vec![append(201, 5 << 20), append(202, 1 << 20)];
-    assert!(a.peers.send(B, PeerFrame::Raft(large.clone())));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(large.clone())]));
     assert_eq!(messages(&mut b, 2).await, large);
 
     assert!(a.peers.send_bulk(B, PeerFrame::Node(Bytes::from(vec![1; 1 << 20]))));
@@ -189,7 +190,7 @@ async fn frames_pass_in_both_directions_and_in_order() {
     assert!(counters.sent_bytes > 6 << 20 && counters.send_failures == 0, "{counters:?}");
     assert!(b.peers.counters()[&A].received_bytes > 7 << 20);
     assert!(a.peers.is_up(B) && !a.peers.is_up(NodeId(5)));
-    assert!(!a.peers.send(NodeId(5), PeerFrame::Node(Bytes::new())), "nobody");
+    assert!(!a.peers.send_all(NodeId(5), [PeerFrame::Node(Bytes::new())]), "nobody");
     a.peers.stop();
     b.peers.stop();
 }
@@ -201,7 +202,7 @@ async fn a_peer_that_cannot_be_dialed_opens_the_streams_of_both_directions() {
     a.peers.set_peer(B, vec!["an address without a port".into()]);
     b.peers.set_peer(A, vec![a.addr()]);
     a.up().await;
-    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(1)])));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(1)])]));
     assert_eq!(messages(&mut b, 1).await, [heartbeat(1)]);
     let chunk = PeerFrame::Node(Bytes::from_static(b"chunk"));
     assert!(a.peers.send_bulk(B, chunk.clone()));
@@ -233,7 +234,7 @@ async fn another_cluster_is_refused_on_both_sides_until_the_right_one_returns() 
     let mismatch = |local, remote| Refusal::ClusterIdMismatch { local, remote };
     assert_eq!(a.refusal().await, (B, other, RefusedBy::Us, mismatch(CLUSTER, other)));
     assert_eq!(b.refusal().await, (A, CLUSTER, RefusedBy::Us, mismatch(other, CLUSTER)));
-    a.peers.send(B, PeerFrame::Raft(vec![heartbeat(1)]));
+    a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(1)])]);
     a.refusal().await;
     assert!(!a.peers.is_up(B));
 
@@ -249,7 +250,7 @@ async fn another_cluster_is_refused_on_both_sides_until_the_right_one_returns() 
     until(&*b.io.clock, b.io.clock.now() + TIMEOUT, all).await.expect("all tasks end");
     let mut b = Member::start(identity(CLUSTER, B), &addr).await;
     a.up().await;
-    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(2)])));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(2)])]));
     assert_eq!(messages(&mut b, 1).await, [heartbeat(2)]);
 }
 
@@ -262,18 +263,18 @@ async fn a_peer_that_restarts_is_reached_again() {
     a.expect(|event| (event == PeerEvent::Unreachable { peer: B }).then_some(())).await;
     let mut again = Member::start(identity(CLUSTER, B), &addr).await;
     a.up().await;
-    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(9)])));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(9)])]));
     assert_eq!(messages(&mut again, 1).await, [heartbeat(9)]);
 
     // The peer is also reached after it moves to another address.
     let mut moved = Member::of(CLUSTER, B).await;
     a.peers.set_peer(B, vec![moved.addr()]);
     a.up().await;
-    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(10)])));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(10)])]));
     assert_eq!(messages(&mut moved, 1).await, [heartbeat(10)]);
 
     a.peers.remove_peer(B);
-    assert!(!a.peers.send(B, PeerFrame::Raft(vec![heartbeat(11)])));
+    assert!(!a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(11)])]));
 }
 
 #[tokio::test]
@@ -402,15 +403,15 @@ async fn garbage_closes_the_connection_and_nothing_else() {
         connection.writer.write_all(Bytes::copy_from_slice(bytes)).await.unwrap();
         assert!(drain(&a.io, connection).await.is_empty());
     }
-    assert!(a.peers.send(B, PeerFrame::Raft(vec![heartbeat(5)])));
+    assert!(a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(5)])]));
     assert_eq!(messages(&mut b, 1).await, [heartbeat(5)]);
 
     // A forged sender ID ends the stream, but the member can reconnect.
     let forged = message(NodeId(0x666), B, MessageBody::VoteReply { granted: true });
-    a.peers.send(B, PeerFrame::Raft(vec![forged]));
+    a.peers.send_all(B, [PeerFrame::Raft(vec![forged])]);
     a.expect(|event| (event == PeerEvent::Down { peer: B }).then_some(())).await;
     a.up().await;
-    a.peers.send(B, PeerFrame::Raft(vec![heartbeat(6)]));
+    a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(6)])]);
     assert_eq!(messages(&mut b, 1).await, [heartbeat(6)]);
 }
 
@@ -439,7 +440,7 @@ async fn an_unknown_peer_is_refused_and_disconnected() {
 async fn a_joining_member_gets_the_member_list() {
     let b = Member::of(CLUSTER, B).await;
     // Member B has not been given a membership yet, so it replies with an empty list.
-    let roster = roster::ask(&b.io, &b.addr()).await.unwrap();
+    let roster = roster::ask(&b.io, &b.addr(), Timeouts::default()).await.unwrap();
     assert_eq!((roster.cluster, roster.members.len()), (CLUSTER, 0));
     let row = |id, incarnation| crate::types::Member {
         id,
@@ -449,7 +450,7 @@ async fn a_joining_member_gets_the_member_list() {
         ..crate::types::Member::default()
     };
     b.book.lock().unwrap().set_roster(&[row(A, Some(Incarnation(5))), row(B, None)]);
-    let roster = roster::ask(&b.io, &b.addr()).await.unwrap();
+    let roster = roster::ask(&b.io, &b.addr(), Timeouts::default()).await.unwrap();
     assert_eq!(roster.protocol_version, handshake::PROTOCOL_VERSION_MIN);
     assert_eq!(roster.server_version, "3.6.0");
     assert_eq!(roster.members, [row(A, None), row(B, None)], "no incarnation is given away");
@@ -458,7 +459,10 @@ async fn a_joining_member_gets_the_member_list() {
     let mut vast = row(A, None);
     vast.peer_urls = vec!["x".repeat(limits::PEER_ROSTER_BYTES_MAX)];
     b.book.lock().unwrap().set_roster(&[vast]);
-    assert!(matches!(roster::ask(&b.io, &b.addr()).await, Err(wire::StreamError::Closed)));
+    assert!(matches!(
+        roster::ask(&b.io, &b.addr(), Timeouts::default()).await,
+        Err(wire::StreamError::Closed)
+    ));
     // The request fails if an HTTP server listens at the address, or if nothing does.
     let mut listener = b.io.net.listen("127.0.0.1:0".to_owned()).await.unwrap();
     let addr = listener.local_addr();
@@ -468,10 +472,13 @@ async fn a_joining_member_gets_the_member_list() {
         let page = Bytes::from_static(b"HTTP/1.1 400 Bad Request\r\n\r\n");
         connection.writer.write_all(page).await.unwrap();
     });
-    let error = roster::ask(&b.io, &addr).await.unwrap_err().to_string();
+    let error = roster::ask(&b.io, &addr, Timeouts::default()).await.unwrap_err().to_string();
     assert!(error.contains("etcd and Quorate members cannot be mixed"), "{error}");
     web.await.unwrap();
-    assert!(matches!(roster::ask(&b.io, &addr).await, Err(wire::StreamError::Io(_))));
+    assert!(matches!(
+        roster::ask(&b.io, &addr, Timeouts::default()).await,
+        Err(wire::StreamError::Io(_))
+    ));
 }
 
 /// Returns the frames that the outbox would write, in order.

@@ -9,7 +9,7 @@ use crate::types::limits::{ELECTION_MS_DEFAULT, scaled_timeout_ms};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timeouts {
+pub struct Timeouts {
     election_ms: u64,
 }
 

@@ -90,7 +90,7 @@ impl WalWorker {
         Ok(match self.jobs.pop_front() {
             None => None,
             Some(WalJob::Write(batch)) => {
-                if !self.wal.try_write_irreplaceable(&batch.batch, &batch.irreplaceable)? {
+                if !self.wal.try_write(&batch.batch, &batch.irreplaceable)? {
                     probe("raft/wal-write-waits-for-space");
                     return Ok(Some(self.block(WalJob::Write(batch))));
                 }
@@ -163,7 +163,7 @@ impl WalWorker {
         let action = match job {
             WalRepairJob::RaiseFormat(format) => {
                 self.needs_upkeep = true;
-                return self.wal.raise_format_to(format).map(|()| None);
+                return self.wal.raise_format(format).map(|()| None);
             }
             WalRepairJob::CheckFiles => {
                 let deleted = self.wal.check_files()?;

@@ -168,6 +168,7 @@ impl DeleteCounter {
 
 impl Keyspace {
     /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
+    #[cfg(test)]
     pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
         let cost = self.delete_counter(deletion.clone(), limit).advance(usize::MAX)?;
         Ok(cost.expect("an unlimited step budget runs to completion"))

@@ -198,7 +198,7 @@ impl Keyspace {
     /// Copies the intact data of the keyspace `group` from the store `from` to the store `into`.
     /// Damaged data is taken from the stores of `others` where they have it. Returns the new keyspace
     /// and a list of what was lost.
-    pub fn salvage_with(
+    pub fn salvage(
         group: GroupId,
         from: &Store,
         others: &[&Store],

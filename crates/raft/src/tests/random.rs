@@ -173,7 +173,7 @@ impl Run {
                     Bytes::from(format!("p{}", self.proposals))
                 })
                 .collect();
-            self.cluster.step(to, Input::Propose { data });
+            self.cluster.step(to, Input::Propose { term: Term::ZERO, data });
         }
     }
 
@@ -337,7 +337,7 @@ impl Run {
     fn propose_to_leader(&mut self) {
         let leader = self.leader().expect("agreed");
         let data = vec![Bytes::from_static(b"at last")];
-        self.cluster.step(leader, Input::Propose { data });
+        self.cluster.step(leader, Input::Propose { term: Term::ZERO, data });
     }
 }
 

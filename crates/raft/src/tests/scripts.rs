@@ -154,12 +154,12 @@ impl Script {
             }
             "propose" => {
                 let data = args[1..].iter().map(|w| Bytes::from(w.to_string())).collect();
-                self.step(node(), Input::Propose { data });
+                self.step(node(), Input::Propose { term: Term::ZERO, data });
             }
             "stamp" => {
                 let term = self.cluster.nodes[&node()].disk.hard.term;
                 let data = args[1..].iter().map(|w| format!("{w}@{}", term.0).into()).collect();
-                self.step(node(), Input::ProposeInTerm { term, data });
+                self.step(node(), Input::Propose { term, data });
             }
             "lost" => {
                 self.step(node(), Input::LeaderLost { ticks: arg(1).map_or(0, number) as u32 })

@@ -192,15 +192,10 @@ impl Tree {
 
     /// Frees memory by writing the changed leaves that no view shares to the file. They become
     /// durable only with the next checkpoint that includes this state of the tree. Does nothing
-    /// while a checkpoint is running, or if the disk lacks the space.
+    /// while a checkpoint is running. Returns false if the disk lacks the space.
     ///
     /// After an error, the caller must stop using the handle.
-    pub fn spill(&mut self) -> Result<(), StorageError> {
-        self.try_spill().map(drop)
-    }
-
-    /// Like `spill`, but returns false if the disk lacks the space.
-    pub fn try_spill(&mut self) -> Result<bool, StorageError> {
+    pub fn spill(&mut self) -> Result<bool, StorageError> {
         spill::spill(&self.store, &mut self.root, &mut self.loose)
     }
 

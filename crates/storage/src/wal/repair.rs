@@ -206,7 +206,7 @@ impl Wal {
     /// Switches to the file format `format`, unless the WAL already has a newer one. Releases that do
     /// not know the format cannot open the WAL afterwards. If the disk is too full for a new segment,
     /// the switch happens with the next one.
-    pub fn raise_format_to(&mut self, format: u32) -> Result<(), StorageError> {
+    pub fn raise_format(&mut self, format: u32) -> Result<(), StorageError> {
         assert!(format <= FORMAT, "there is no WAL format {format}");
         probe("upgrade/wal-format-raised");
         self.format = self.format.max(format);

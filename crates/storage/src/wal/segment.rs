@@ -25,7 +25,7 @@ pub(super) const MIRRORED_FORMAT: u32 = 2;
 pub(super) const PADDED_FORMAT: u32 = 3;
 /// The first format in which a mirror may hold entries' data too.
 pub(super) const MIRRORED_DATA_FORMAT: u32 = 4;
-/// The file format of a new WAL, until `Wal::raise_format_to` is called. This format stores
+/// The file format of a new WAL, until `Wal::raise_format` is called. This format stores
 /// metadata only once.
 pub(super) const BASE_FORMAT: u32 = 1;
 /// Size of a header without its table of groups.

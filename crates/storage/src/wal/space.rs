@@ -63,11 +63,7 @@ impl Wal {
     ///
     /// Stores the new entries of `groups` twice if the WAL's format allows it, so that they survive
     /// the loss of any one disk block. `groups` must be in ascending order.
-    pub fn try_write_irreplaceable(
-        &mut self,
-        batch: &Batch,
-        groups: &[GroupId],
-    ) -> Result<bool, StorageError> {
+    pub fn try_write(&mut self, batch: &Batch, groups: &[GroupId]) -> Result<bool, StorageError> {
         debug_assert!(groups.is_sorted(), "the groups are searched by bisection");
         let write = Write { records: &batch.records, irreplaceable: groups, ..Write::default() };
         self.guarded(|wal| {

@@ -119,7 +119,7 @@ pub async fn gather(node: &KeyspaceAccess, fetcher: Fetcher) -> Result<Gathered,
     node.check_served()?;
 
     let now = node.cluster_state();
-    let mut image = Image::from(super::complete(Contents::of_default(node))?);
+    let mut image = Image::from(super::complete(node.default_contents())?);
     image.set_time(unix_ms);
     if !gathering.is_confirmed {
         image.mark_default_unconfirmed();

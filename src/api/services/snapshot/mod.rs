@@ -91,7 +91,7 @@ pub async fn stream(
     is_behind: bool,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
     let permit = node.acquire_read_permit().await?;
-    let contents = if of.is_default() { Contents::of_default(of) } else { Contents::of_node(of)? };
+    let contents = if of.is_default() { of.default_contents() } else { of.keyspace_contents()? };
     let mut image = Image::from(complete(contents)?);
     if let Some(listed) = node.cluster_state().catalogue.groups.get(&of.group()) {
         image.describe_export(listed);

@@ -88,7 +88,7 @@ fn spill<M: StateMachine>(
     if !is_checkpoint_running && unspilled.is_spill_due(facts) {
         let mut had_space = true;
         for tree in machine.trees() {
-            had_space &= tree.try_spill()?;
+            had_space &= tree.spill()?;
         }
         unspilled.tried_to_spill(facts, had_space);
     }

@@ -196,7 +196,7 @@ impl<Q, A> Proposals<Q, A> {
         outgoing.sort_by_key(|proposal| proposal.group);
         for run in outgoing.chunk_by_mut(|a, b| (a.group, a.stamp) == (b.group, b.stamp)) {
             let data = run.iter_mut().map(|proposal| std::mem::take(&mut proposal.data)).collect();
-            step(run[0].group, Input::ProposeInTerm { term: run[0].stamp, data });
+            step(run[0].group, Input::Propose { term: run[0].stamp, data });
         }
 
         if outgoing.len() < QUEUE_CAPACITY_KEPT {

@@ -20,6 +20,7 @@ use crate::io::{Io, LogLimiter, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
 use crate::runtime::history_file::HistoryFiles;
 use crate::runtime::{Frontend, Observation};
+use crate::transport::Timeouts;
 use crate::transport::book::Release;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerCounters, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy,
@@ -454,7 +455,7 @@ async fn poll_member_list<F: Frontend>(
         }
         let known: Vec<String> = lock(&streams.known).values().flatten().cloned().collect();
         for addr in ask.iter().chain(&known) {
-            if let Ok(list) = roster::ask_with(&io, addr, timeouts).await
+            if let Ok(list) = roster::ask(&io, addr, timeouts).await
                 && list.cluster == cluster
                 && !list.members.is_empty()
             {

@@ -24,6 +24,7 @@ use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
 use crate::identity;
 use crate::io::Io;
+use crate::transport::Timeouts;
 use crate::transport::handshake::Fingerprint;
 use crate::transport::wire::StreamError;
 use crate::transport::{self, Roster, roster};
@@ -71,7 +72,7 @@ impl Settings {
     }
 
     async fn member_list(&self, io: &Io, addr: &str) -> Result<Roster, StreamError> {
-        roster::ask_scaled(io, addr, self.election_ms).await
+        roster::ask(io, addr, Timeouts::new(self.election_ms)).await
     }
 
     fn has_cluster_name(&self, roster: &Roster) -> bool {

@@ -2,6 +2,7 @@
 
 use crate::identity::tags;
 use crate::io::Io;
+use crate::transport::Timeouts;
 use crate::transport::{Roster, roster};
 use crate::types::url::address_of;
 use crate::types::{ClusterId, Member};
@@ -33,5 +34,9 @@ pub async fn is_replaceable(
 }
 
 async fn ask_all(io: &Io, addrs: &[String]) -> Vec<Roster> {
-    join_all(addrs.iter().map(|addr| roster::ask(io, addr))).await.into_iter().flatten().collect()
+    join_all(addrs.iter().map(|addr| roster::ask(io, addr, Timeouts::default())))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }

@@ -65,7 +65,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     /// Begins the step that `choose` has just returned.
-    pub fn begin(&mut self, choice: Choice, now_ms: u64) -> Result<Begun<M>, StorageError> {
+    pub(crate) fn begin(&mut self, choice: Choice, now_ms: u64) -> Result<Begun<M>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
         if let Some(load) = self.begin_load(choice)? {

@@ -32,7 +32,7 @@ fn an_intact_version_outweighs_an_outdated_index_entry_whose_version_is_lost() {
 
     let from = Store::open(fixture.disk.clone(), Path::new(PATH), OPTIONS).unwrap();
     let into = Store::in_memory();
-    let (keyspace, losses) = Keyspace::salvage_with(GroupId::ROOT, &from, &[], &into).unwrap();
+    let (keyspace, losses) = Keyspace::salvage(GroupId::ROOT, &from, &[], &into).unwrap();
     let request = RangeRequest { range: range("key", ""), ..all() };
     assert!(values(&keyspace.view().range(&request).unwrap().kvs) == [new], "{losses:?}");
     assert!(!losses.iter().any(|loss| matches!(loss, Loss::Key(key, _) if key == "key")));
@@ -52,7 +52,7 @@ fn with_deleted_key(kept: &str) -> Fixture {
 
 fn salvage_with(own: &Fixture, other: &Fixture) -> Result<(Keyspace, Vec<Loss>), StorageError> {
     let open = |it: &Fixture| Store::open(it.disk.clone(), Path::new(PATH), OPTIONS).unwrap();
-    Keyspace::salvage_with(GroupId::ROOT, &open(own), &[&open(other)], &Store::in_memory())
+    Keyspace::salvage(GroupId::ROOT, &open(own), &[&open(other)], &Store::in_memory())
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn in_steps(
             }
             return (applied, unreported, steps);
         }
-        fixture.keyspace.all_trees().into_iter().for_each(|tree| tree.spill().unwrap());
+        fixture.keyspace.all_trees().into_iter().for_each(|tree| _ = tree.spill().unwrap());
     }
     unreachable!()
 }

@@ -11,7 +11,7 @@ const OPTIONS: WalOptions = WalOptions { segment_bytes: 8 * BLOCK_BYTES, spare_s
 
 fn in_format(disk: &MemDisk, format: u32) -> Wal {
     let mut wal = create(disk, OPTIONS);
-    wal.raise_format_to(format).unwrap();
+    wal.raise_format(format).unwrap();
     wal
 }
 
@@ -22,7 +22,7 @@ fn numbered(index: u64, bytes: usize) -> Entry {
 /// Writes the entries to group 1 without a sync.
 fn write(wal: &mut Wal, entries: &[Entry]) {
     let batch = Batch { records: vec![append(1, entries.to_vec())] };
-    assert!(wal.try_write_irreplaceable(&batch, &[group(1)]).unwrap());
+    assert!(wal.try_write(&batch, &[group(1)]).unwrap());
 }
 
 fn scan(disk: &MemDisk) -> (Scan, BTreeMap<GroupId, GroupLog>) {
@@ -96,7 +96,7 @@ fn only_the_named_groups_are_stored_twice() {
     let mut wal = in_format(&disk, FORMAT);
     let records = [1, 2].map(|n| append(n, vec![numbered(1, 1_000)])).to_vec();
     let back = wal.current().back;
-    assert!(wal.try_write_irreplaceable(&Batch { records }, &[group(2)]).unwrap());
+    assert!(wal.try_write(&Batch { records }, &[group(2)]).unwrap());
 
     assert!((1_000..1_300).contains(&(back - wal.current().back)));
 }

@@ -40,7 +40,7 @@ fn create(disk: &MemDisk, options: WalOptions) -> Wal {
 
 /// Writes `batch`, or returns false if the disk has no space for it.
 fn try_write(wal: &mut Wal, batch: &Batch) -> bool {
-    wal.try_write_irreplaceable(batch, &[]).unwrap()
+    wal.try_write(batch, &[]).unwrap()
 }
 
 fn group(n: u64) -> GroupId {

@@ -8,7 +8,7 @@ const BATCHES: u64 = 30;
 /// Writes batches with one entry of `bytes` each, and returns the offsets at which they end.
 fn write(disk: &MemDisk, format: u32, bytes: usize) -> Vec<u64> {
     let mut wal = create(disk, OPTIONS);
-    wal.raise_format_to(format).unwrap();
+    wal.raise_format(format).unwrap();
     let end = |index| {
         put(&mut wal, vec![append(1, vec![entry(1, index, vec![index as u8; bytes])])]);
         wal.current().end

@@ -17,7 +17,7 @@ fn filled(count: u64, bytes: usize) -> (MemDisk, Wal) {
     let disk = MemDisk::new(1);
     disk.set_folio_bytes(256 << 10);
     let mut wal = create(&disk, OPTIONS);
-    wal.raise_format_to(FORMAT).unwrap();
+    wal.raise_format(FORMAT).unwrap();
     (1..=count).for_each(|index| put(&mut wal, batch(index, bytes).records));
     while wal.prepare_spare().unwrap() {}
     (disk, wal)

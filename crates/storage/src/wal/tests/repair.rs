@@ -16,7 +16,7 @@ const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, spare_segments: 2 
 
 fn mirrored(disk: &MemDisk) -> Wal {
     let mut wal = create(disk, OPTIONS);
-    wal.raise_format_to(FORMAT).unwrap();
+    wal.raise_format(FORMAT).unwrap();
     while wal.prepare_spare().unwrap() {}
     assert!(wal.segments.iter().all(|segment| segment.is_mirrored()));
     wal

@@ -8,6 +8,7 @@ use crate::machine::memory::tests::Blob;
 use crate::runtime::ViewOf;
 use crate::runtime::slots::GroupSlot;
 use crate::transport::DirectoryMark;
+use crate::transport::Timeouts;
 use crate::types::GroupId;
 use std::future::ready;
 use std::io;
@@ -209,9 +210,10 @@ async fn the_core_is_told_which_peers_report_this_member_as_removed() {
 #[tokio::test]
 async fn a_stopped_member_neither_dials_nor_answers() {
     let local = Local::start(members(&[1, 2]), Vec::new()).await;
-    let list = roster::ask(&local.shared.io, &address(ME)).await.expect("it listens");
+    let list =
+        roster::ask(&local.shared.io, &address(ME), Timeouts::default()).await.expect("it listens");
     assert_eq!((list.members.len(), local.dialed()), (2, vec![2]));
     local.streams.stop();
     assert!(local.dialed().is_empty());
-    assert!(roster::ask(&local.shared.io, &address(ME)).await.is_err());
+    assert!(roster::ask(&local.shared.io, &address(ME), Timeouts::default()).await.is_err());
 }
