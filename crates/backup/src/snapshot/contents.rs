@@ -8,9 +8,7 @@ use bytes::BytesMut;
 use quorate_engine::codec::group::encode_group;
 use quorate_kv::Applier;
 use quorate_kv::mvcc::KeyspaceView;
-use quorate_kv::types::{
-    ApiError, GroupId, KeyspaceInfo, LogIndex, Member, NodeId, StorageError, Term,
-};
+use quorate_kv::types::{GroupId, KeyspaceInfo, LogIndex, Member, NodeId, StorageError, Term};
 use std::collections::BTreeMap;
 
 /// The data that a snapshot file is written from: the membership, and a read-only view of each

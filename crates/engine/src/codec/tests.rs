@@ -19,7 +19,7 @@ fn encoded<T>(value: &T, encode: impl Fn(&T, &mut BytesMut)) -> Bytes {
     out.freeze()
 }
 
-fn read_nested<T>(r: &mut Reader<'_>) -> Result<T, DecodeError>
+fn read_nested<T: super::encoding::Value>(r: &mut Reader<'_>) -> Result<T, DecodeError>
 where
     Nested: Encoding<T>,
 {

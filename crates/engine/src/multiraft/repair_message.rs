@@ -5,10 +5,9 @@ use crate::codec::encoding::{
 };
 use crate::codec::raft::Entries;
 use crate::codec::table::wire_table;
-use crate::codec::{DecodeError, Reader};
 use crate::types::version::ClusterVersion;
 use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::LostLeaf;
 

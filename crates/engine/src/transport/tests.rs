@@ -361,7 +361,7 @@ async fn nobody_there_is_unreachable() {
     a.peers.set_peer(B, vec![addr]);
     a.expect(|event| (event == PeerEvent::Unreachable { peer: B }).then_some(())).await;
     let deadline = a.io.clock.now() + TIMEOUT;
-    while a.peers.send(B, PeerFrame::Raft(vec![heartbeat(1)])) {
+    while a.peers.send_all(B, [PeerFrame::Raft(vec![heartbeat(1)])]) {
         assert!(a.io.clock.now() < deadline, "in back-off a send is refused");
         tokio::task::yield_now().await;
     }

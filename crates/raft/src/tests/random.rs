@@ -4,7 +4,7 @@
 
 use super::cluster::{Cluster, Disk, GROUP, decode_change, encode_change};
 use crate::types::prng::Prng;
-use crate::types::{ConfState, NodeId};
+use crate::types::{ConfState, NodeId, Term};
 use crate::{Bounds, Config, Input, Role};
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use super::remote::Fetcher;
 use super::with_timeout;
 use crate::api::errors;
 use crate::api::services::access::{KeyspaceAccess, MayLag};
-use quorate_backup::snapshot::{Contents, Image, MissingKeyspace};
+use quorate_backup::snapshot::{Image, MissingKeyspace};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{File, Mono};
 use quorate_engine::types::placement::Members;

@@ -20,7 +20,6 @@ use crate::io::{Io, LogLimiter, Mono, TaskKind, biased_select};
 use crate::multiraft::wire::NodeMessage;
 use crate::runtime::history_file::HistoryFiles;
 use crate::runtime::{Frontend, Observation};
-use crate::transport::Timeouts;
 use crate::transport::book::Release;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerCounters, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy,
