@@ -150,7 +150,10 @@ impl Relay {
 
     pub fn to(&self, node: &NodeHandle, member: NodeId) -> RelayChannel {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        channels.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
+
+        // The channel stays, and would keep the keyspace of its first request in memory.
+        let open = || (self.open)(&node.of_default_keyspace(), member);
+        channels.entry(member).or_insert_with(open).clone()
     }
 }
 

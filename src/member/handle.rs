@@ -81,6 +81,12 @@ impl NodeHandle {
         NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
     }
 
+    /// Returns a handle to the default keyspace, which is never evicted. Whatever outlives a request
+    /// keeps this one.
+    pub(crate) fn of_default_keyspace(&self) -> NodeHandle {
+        NodeHandle { wake_queue: self.wake_queue.clone(), ..NodeHandle::new(self.shared.clone()) }
+    }
+
     /// Returns a handle to another keyspace, or `None` if that keyspace is evicted from memory or
     /// has no replica on this member.
     pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {

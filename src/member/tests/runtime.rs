@@ -1,6 +1,7 @@
 //! Tests of the async runtime, on tokio with an in-memory disk.
 
 use super::lone_config;
+use crate::api::relay_channels::{Relay, RelayChannel};
 use crate::api::responses::range_reads::Paused;
 use crate::member::handle::RequestLimits;
 use crate::member::start;
@@ -14,7 +15,7 @@ use quorate_kv::BootConfig;
 use quorate_kv::types::command::{PutRequest, RangeRequest};
 use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Starts the only member of a cluster that has `groups` groups.
@@ -51,6 +52,23 @@ pub(super) async fn open_on_cores(
     };
     let running = start::open(&io, boot, config).await.expect("the member starts");
     (io, running)
+}
+
+#[tokio::test]
+async fn a_channel_to_another_member_does_not_keep_a_keyspace_in_memory() {
+    let (_io, running) = started(&MemDisk::new(1), 2).await;
+    let keyspace = running.handle.load(GroupId(2)).await.unwrap();
+
+    let kept = Arc::new(OnceLock::new());
+    let keep = kept.clone();
+    let relay = Relay::new(Box::new(move |node, _| {
+        keep.get_or_init(|| node.clone());
+        RelayChannel::from_fn(|_| Box::pin(std::future::pending()))
+    }));
+    relay.to(&keyspace, NodeId(7));
+
+    assert_eq!(kept.get().unwrap().group(), GroupId::ROOT);
+    running.stop();
 }
 
 /// If the store task fails during a checkpoint, the apply task must stop waiting for that
