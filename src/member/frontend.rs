@@ -30,7 +30,7 @@ use quorate_kv::types::keyspace::keyspace_id;
 use quorate_kv::types::{AnyCommand, Entry, EntryKind, GroupId, KeyspaceInfo, limits};
 use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect, Request};
 use quorate_raft::buggify;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
 
@@ -154,6 +154,7 @@ impl Frontend for KvFrontend {
             is_loaded: AtomicBool::new(group == GroupId::ROOT),
             watches: Mutex::new(watches),
             tokens: Mutex::new(Tokens::new(limits.token_ttl_ms)),
+            tokens_recorded_until: AtomicU64::new(u64::MAX),
             computing: Semaphore::new(computing_in_keyspace_max(shared.io.tasks.cores())),
             limiter: (group != GroupId::ROOT)
                 .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
@@ -244,6 +245,7 @@ impl Frontend for KvFrontend {
         let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group)) else {
             return;
         };
+        slot.frontend.tokens_recorded_until.store(slot.applied().0, Ordering::Release);
 
         // All keyspaces would wait for this lock. An outdated answer is safe, because a watcher reads
         // missing values from the history.
@@ -259,13 +261,13 @@ impl Frontend for KvFrontend {
     fn execute(shared: &Shared, effect: KvEffect) {
         match effect {
             KvEffect::Tokens { group, applied: _, changes } => {
-                if !changes.is_empty()
-                    && let Some(slot) = shared.slot(group)
-                {
+                let Some(slot) = shared.slot(group) else { return };
+                if !changes.is_empty() {
                     let now_ms = shared.io.clock.now().0 / 1_000_000;
                     let mut tokens = lock(&slot.frontend.tokens);
                     changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
                 }
+                slot.frontend.tokens_recorded_until.store(u64::MAX, Ordering::Release);
             }
             KvEffect::Events { group, events, unreported } => {
                 if let Some(slot) = shared.slot(group) {

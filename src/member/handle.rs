@@ -470,7 +470,7 @@ impl NodeHandle {
     pub(crate) async fn token_login(&self, token: &str) -> Result<Login, ApiError> {
         let token = super::tokens::without_mark(token);
         let index = super::tokens::log_index(&token).ok_or(ApiError::InvalidAuthToken)?;
-        if self.slot.applied().0 < index {
+        if self.lacks_tokens_of(index) {
             self.read_barrier().await?;
         }
         self.known_token(&token).ok_or(ApiError::InvalidAuthToken)
@@ -484,7 +484,12 @@ impl NodeHandle {
     /// Returns whether `token_login` would have to catch up first.
     pub(crate) fn is_token_ahead(&self, token: &str) -> bool {
         let index = super::tokens::log_index(&super::tokens::without_mark(token));
-        index.is_some_and(|index| self.slot.applied().0 < index)
+        index.is_some_and(|index| self.lacks_tokens_of(index))
+    }
+
+    fn lacks_tokens_of(&self, index: u64) -> bool {
+        let recorded_until = &self.slot.frontend.tokens_recorded_until;
+        self.slot.applied().0 < index || recorded_until.load(Ordering::Acquire) < index
     }
 
     /// Runs CPU-heavy `work` on a dedicated thread, so that it does not block the client threads.

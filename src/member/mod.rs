@@ -57,7 +57,7 @@ use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::mvcc::Keyspace;
 use quorate_kv::types::{ClusterId, GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use tokens::Tokens;
 use tokio::sync::{Notify, Semaphore};
@@ -122,6 +122,9 @@ pub struct KeyspaceSlot {
     pub is_loaded: AtomicBool,
     pub watches: Mutex<WatchRegistry>,
     pub tokens: Mutex<Tokens>,
+    /// While a batch is applied and published, the index before it. Its view is published before its tokens
+    /// are recorded. Otherwise `u64::MAX`.
+    pub tokens_recorded_until: AtomicU64,
     /// Limits the number of concurrent CPU-heavy computations, such as password checks, in this
     /// keyspace. The member-wide limit `KvFrontend::computing` applies too.
     pub computing: Semaphore,

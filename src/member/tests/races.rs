@@ -17,6 +17,7 @@ use quorate_engine::io::{BoxFuture, BoxFutureRef, MemDisk, TaskKind};
 use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::follower::connection::Connection;
 use quorate_etcd_api::follower::link::Presence;
+use quorate_kv::types::auth::{AuthCommand, ROOT};
 use quorate_kv::types::command::PutRequest;
 use quorate_kv::types::migration::Step;
 use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId};
@@ -43,6 +44,39 @@ async fn put(node: &NodeHandle) -> Result<i64, ApiError> {
 
 async fn read(node: &NodeHandle) -> i64 {
     KeyspaceAccess::new(node).view(LINEARIZABLE).await.unwrap().revision()
+}
+
+/// A client that has logged in at another member can present its token at that very moment.
+#[tokio::test]
+#[expect(clippy::await_holding_lock, reason = "the lock stops the thread that publishes")]
+async fn a_token_whose_entry_is_published_but_not_recorded_is_waited_for() {
+    let (_io, running) = started(&MemDisk::new(1), 1).await;
+    let node = &running.handle;
+    wait_within(WAIT_TIMEOUT, "the keyspace has a leader", || node.has_leader()).await;
+    for command in [
+        AuthCommand::UserAdd { user: ROOT.into(), password_hash: Some("hash".into()) },
+        AuthCommand::UserGrantRole { user: ROOT.into(), role: ROOT.into() },
+        AuthCommand::Enable,
+    ] {
+        node.propose(Command::Auth(command)).await.unwrap();
+    }
+    pause(node, 1_000).await;
+
+    let index = node.slot.applied().0 + 1;
+    let token = format!("abc.{index}");
+    let tokens = lock(&node.slot.frontend.tokens);
+    let login = AuthCommand::Authenticate { user: ROOT.into(), token_prefix: "abc".into() };
+    let mut granted = pin!(node.propose(Command::Auth(login)));
+    assert!(granted.as_mut().now_or_never().is_none());
+
+    wait_within(WAIT_TIMEOUT, "the view is published", || node.slot.applied().0 >= index).await;
+    let is_waited_for = node.is_token_ahead(&token);
+    drop(tokens);
+    assert!(is_waited_for, "the token would be refused as invalid");
+
+    granted.await.unwrap();
+    assert!(!node.is_token_ahead(&token) && node.token_login(&token).await.is_ok());
+    running.stop();
 }
 
 #[tokio::test]
