@@ -1,7 +1,13 @@
-//! The work that no job asks for. Each kind has a file below this one, with its state and its step.
+//! The work that no job asks for. Each kind has a file below this one, with its step and any state. Eviction
+//! is no step of its own, because the driver calls it between two steps.
 //!
-//! To add a kind, write that file, and give it a variant of `Background`, a field of `BackgroundWork` and its
-//! place in `next_background` and `background_at_ms`. The compiler names the rest, all of which is here.
+//! To add a kind, write that file with `compaction` as the model, and give it a variant of `Background` and a
+//! field of `BackgroundWork`. The compiler then names each match. It cannot decide these for you:
+//!
+//! - Its place in `next_background` is its priority. If it becomes due with time, add it to `background_at_ms`.
+//! - A step that lends a group puts off the housekeeping, and lets the queued writes go next. Any other step
+//!   must set `changes_first` itself if it can stay due, or it starves the writes.
+//! - Keep its decisions in a type that does not know the worker, as `CompactionPacer` does, and test that type.
 //!
 //! On a slow disk or under heavy writes, the next checkpoint is already due when one ends. The work that
 //! cannot run beside one would never find a gap, so it gets a turn after each:
