@@ -7,11 +7,10 @@
 //! ```
 
 use super::record::Record;
-use super::varint::put_varint;
 use super::view::KeyspaceView;
 use crate::types::{Revision, StorageError};
 use bytes::Bytes;
-use quorate_engine::codec::varint::varint_len;
+use quorate_engine::codec::varint::{put_varint, varint_len};
 use quorate_storage::btree::Cursor;
 
 pub(super) fn put_key(revision: Revision, is_tombstone: bool, out: &mut Vec<u8>) {

@@ -4,13 +4,14 @@ use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::Record;
 use super::state_hash::StateHashHistory;
-use super::varint::{VarintReader, put_signed, put_varint};
+use super::varint::VarintReader;
 use super::view::KeyspaceView;
 use super::{Alarms, Keyspace};
 use crate::auth::AuthState;
 use crate::types::skipped::SkippedRevisions;
 use crate::types::{GroupId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
+use quorate_engine::codec::varint::{put_varint, put_zigzag};
 use quorate_raft::buggify;
 use quorate_storage::btree::{Buffered, Store, Tree, TreeKind, View};
 use std::collections::BTreeMap;
@@ -98,7 +99,7 @@ impl State {
             self.compact_scan.main,
             self.compact_scan.sub,
         ] {
-            put_signed(&mut out, number);
+            put_zigzag(&mut out, number);
         }
         put_varint(&mut out, self.applied.0);
         put_varint(&mut out, self.applied_term.0);

@@ -4,7 +4,7 @@
 use super::error::ReadError;
 use super::key::{lease_key, lease_of};
 use super::units::units;
-use super::varint::{VarintReader, put_signed, put_varint};
+use super::varint::VarintReader;
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
@@ -13,6 +13,7 @@ use crate::types::limits::LEASE_TTL_SECONDS_MAX;
 use crate::types::reply::LeaseChange;
 use crate::types::{ApiError, LeaseId, LogIndex, StorageError};
 use bytes::Bytes;
+use quorate_engine::codec::varint::{put_varint, put_zigzag};
 use quorate_storage::btree::{Cursor, View};
 
 /// A granted lease.
@@ -33,8 +34,8 @@ pub struct LeaseInfo {
 impl LeaseInfo {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(16);
-        put_signed(&mut out, self.ttl_seconds);
-        put_signed(&mut out, self.remaining_seconds);
+        put_zigzag(&mut out, self.ttl_seconds);
+        put_zigzag(&mut out, self.remaining_seconds);
         put_varint(&mut out, self.granted.0);
         Bytes::from(out)
     }

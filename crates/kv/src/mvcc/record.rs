@@ -61,11 +61,11 @@
 
 use super::compression;
 use super::key::revision_key;
-use super::varint::{VarintReader, put_signed, put_varint};
+use super::varint::VarintReader;
 use crate::types::reply::KeyValue;
 use crate::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
-use quorate_engine::codec::varint::varint_len;
+use quorate_engine::codec::varint::{put_varint, put_zigzag, varint_len};
 
 const TOMBSTONE: u8 = 1;
 const VALUE_APART: u8 = 2;
@@ -159,7 +159,7 @@ impl NewRecord<'_> {
             put_varint(out, self.create as u64);
             put_varint(out, self.version as u64);
             if !self.lease.is_none() {
-                put_signed(out, self.lease.0);
+                put_zigzag(out, self.lease.0);
             }
         }
 

@@ -1,10 +1,11 @@
 //! The running hash over the outcomes of all applied commands, which is used to compare replicas.
 
 use super::record::Record;
-use super::varint::{VarintReader, put_varint};
+use super::varint::VarintReader;
 use crate::types::command::AlarmKind;
 use crate::types::reply::{KeyValue, LeaseChange, Reply, ReplyOp, TxnReply};
 use crate::types::{ApiError, LogIndex};
+use quorate_engine::codec::varint::put_varint;
 use quorate_storage::types::map::FixedHasher;
 use std::collections::VecDeque;
 use std::hash::Hasher;

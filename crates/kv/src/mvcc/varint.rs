@@ -1,20 +1,8 @@
-//! The variable-length integers in a keyspace's rows: LEB128, with signed numbers zigzag-encoded
-//! first. That is how `postcard` encodes a `u64` and an `i64`.
+//! Reads the variable-length integers in a keyspace's rows. The engine's `codec::varint` writes them, and
+//! `postcard` has the same encoding for a `u64` and an `i64`.
 //!
 //! Unlike the engine's decoder for messages, this one accepts a number in a longer form than
 //! necessary, as every release has for stored rows.
-
-use std::mem::take;
-
-#[inline]
-pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
-    *out = postcard::to_extend(&value, take(out)).expect("a vector grows");
-}
-
-#[inline]
-pub(super) fn put_signed(out: &mut Vec<u8>, value: i64) {
-    *out = postcard::to_extend(&value, take(out)).expect("a vector grows");
-}
 
 /// Reads varints one after another. Its methods return `None` at the end of the input or on overflow.
 pub(super) struct VarintReader<'a> {
@@ -48,6 +36,7 @@ impl VarintReader<'_> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use quorate_engine::codec::varint::{put_varint, put_zigzag};
 
     /// Returns a varint of ten bytes, whose first nine hold 63 ones.
     fn longest(last: u8) -> Vec<u8> {
@@ -64,7 +53,7 @@ mod tests {
 
         out.clear();
         for value in [-1, 1, 64, i64::MIN] {
-            put_signed(&mut out, value);
+            put_zigzag(&mut out, value);
         }
         assert_eq!(out, [vec![1, 2, 0x80, 0x01], longest(1)].concat());
     }
@@ -86,7 +75,7 @@ mod tests {
         fn varints_come_back(value: u64, signed: i64) {
             let mut out = Vec::new();
             put_varint(&mut out, value);
-            put_signed(&mut out, signed);
+            put_zigzag(&mut out, signed);
             let mut scan = VarintReader { rest: &out };
             prop_assert_eq!(scan.varint(), Some(value));
             prop_assert_eq!(scan.signed(), Some(signed));
