@@ -247,7 +247,7 @@ impl<const WHAT: char> Load<WHAT> {
 }
 
 impl Report {
-    /// Judges the writes of `check perf`, by etcdctl's limits and in its words.
+    /// Checks the writes of `check perf` against etcdctl's limits, with etcdctl's messages.
     fn verdicts(&self, rate: u64, duration: Duration) -> [Result<String, String>; 3] {
         let count = self.took.len() as f64;
         let per_second = count / duration.as_secs_f64();
