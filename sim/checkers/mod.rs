@@ -3,6 +3,7 @@
 pub mod auto_compaction;
 pub mod history;
 pub mod monotonic_reads;
+pub mod views;
 pub mod watch;
 
 pub use quorate_model as model;

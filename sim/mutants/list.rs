@@ -17,10 +17,14 @@ pub const BLIND: &str = "blind.txt";
 pub const RACES: &str = "races.txt";
 /// Like `BLIND`, but half only slow down or fail requests, and half are in rarely used code.
 pub const SERVICE: &str = "service.txt";
+/// Like `BLIND`, but most do harm only together with a second event.
+pub const CONJUNCTIONS: &str = "conjunctions.txt";
+/// Each adds a round trip or a sync to a request.
+pub const COSTS: &str = "costs.txt";
 /// The faults that real processes have shown before the simulator did.
 pub const REGRESSIONS: &str = "regressions.txt";
 /// The lists that `compare` can measure.
-pub const COMPARED: [&str; 4] = [BLIND, RACES, SERVICE, REGRESSIONS];
+pub const COMPARED: [&str; 6] = [BLIND, RACES, SERVICE, CONJUNCTIONS, COSTS, REGRESSIONS];
 
 /// One deliberate bug, from a list or from `generate`.
 #[derive(Clone, Debug, Default)]

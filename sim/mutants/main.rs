@@ -8,6 +8,7 @@
 //! cargo test --test mutants -- run --unseen        # restarts undetected mutants at the first seed
 //! cargo test --test mutants -- run --again         # restarts all mutants at the first seed
 //! cargo test --test mutants -- run --detected      # checks that the detected ones still are
+//! cargo test --test mutants -- run --seeds-only    # builds and runs no unit tests
 //! cargo test --test mutants -- run --built         # reuses the last build
 //! cargo test --test mutants -- table               # shows which invariant detected each mutant
 //! cargo test --test mutants -- sample              # runs 300 generated mutants

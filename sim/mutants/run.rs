@@ -21,6 +21,8 @@ struct Args {
     unseen: bool,
     /// Run only the mutants that were detected before, and fail if one of them now survives.
     detected: bool,
+    /// Leave out the unit tests, and the mutants that only they have detected.
+    seeds_only: bool,
     /// The mutants to run; all of them if empty.
     names: Vec<String>,
 }
@@ -32,6 +34,7 @@ fn args(given: &[String]) -> Result<Args, String> {
         again: false,
         unseen: false,
         detected: false,
+        seeds_only: false,
         names: Vec::new(),
     };
     let mut given = given.iter();
@@ -45,6 +48,7 @@ fn args(given: &[String]) -> Result<Args, String> {
             "--again" => args.again = true,
             "--unseen" => args.unseen = true,
             "--detected" => args.detected = true,
+            "--seeds-only" => args.seeds_only = true,
             name if !name.starts_with('-') => args.names.push(name.to_string()),
             other => return Err(format!("unknown option {other}")),
         }
@@ -57,10 +61,16 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let mutants = list::read(root, list::LISTED)?;
     list::check_names(&mutants, &args.names)?;
     let work = root.join("target/mutants/list");
-    let programs =
-        if args.built { tree::last_build(&work)? } else { tree::build(root, &work, &mutants)? };
+    let programs = match (args.seeds_only, args.built) {
+        (true, _) => Vec::new(),
+        (false, true) => tree::last_build(&work)?,
+        (false, false) => tree::build(root, &work, &mutants)?,
+    };
     // The seeds take most of the time, which repays a second, optimised build.
-    let simulator = &tree::last_simulator(&work)?;
+    let simulator = &match args.built {
+        true => tree::last_simulator(&work)?,
+        false => tree::build_simulator(root, &work, &mutants)?,
+    };
     let tests = checks::measure(&programs, 0, &work)?;
     let mut found = load(root)?;
     let control = run_seeds(simulator, None, 1, args.limit + 1)?;
@@ -86,6 +96,7 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
                     }
                     1
                 }
+                Some(MutantResult::FailsTest { .. }) if args.seeds_only => continue,
                 Some(MutantResult::FailsTest { seeds, .. }) if args.detected => seeds + 1,
                 _ if args.detected => continue,
                 Some(MutantResult::Detected { .. }) if !args.again => continue,

@@ -14,6 +14,7 @@ use super::failure::is_unprocessed;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::{History, proposals_of};
 use crate::checkers::model::{Model, Outcome};
+use crate::checkers::views::Publication;
 use crate::describe;
 use crate::plan::Plan;
 use crate::workload::ProgramChecker;
@@ -21,7 +22,7 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::{convert, errors};
 use quorate::kv::types::command::Proposal;
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{AnyCommand, ApiError, Command, Entry, GroupId, LogIndex, Term};
+use quorate::kv::types::{AnyCommand, ApiError, Command, Entry, GroupId, LogIndex};
 use quorate_dst::ensure;
 use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
@@ -87,11 +88,10 @@ fn expected_response(outcome: &Outcome, header: &pb::ResponseHeader) -> Option<R
     })
 }
 
-/// A committed entry, with the time at which it was first applied and the machine that did so.
+/// A committed entry, with the time at which it was first applied.
 struct Committed {
     entry: Entry,
     applied_us: u64,
-    host: usize,
 }
 
 type Log = BTreeMap<LogIndex, Committed>;
@@ -100,6 +100,7 @@ pub struct Checker {
     pub history: History,
     pub programs: ProgramChecker,
     drift_ppm: u64,
+    is_verbose: bool,
     logs: BTreeMap<GroupId, Log>,
     /// The initial state of each group that `history` models. Responses from the other groups are
     /// checked in `tenants`.
@@ -110,11 +111,16 @@ pub struct Checker {
 }
 
 impl Checker {
-    pub fn new(plan: &Plan) -> Checker {
+    pub fn new(plan: &Plan, is_verbose: bool) -> Checker {
         let drift_ppm = plan.drift_ppm();
         let mut history = History::new(1, drift_ppm);
         history.lease_grace(plan.election_us());
+        if is_verbose {
+            history.keep_record();
+        }
+
         Checker {
+            is_verbose,
             history,
             programs: ProgramChecker::new(drift_ppm),
             drift_ppm,
@@ -132,13 +138,6 @@ impl Checker {
     /// has applied an entry yet.
     pub fn committed(&self, group: GroupId) -> LogIndex {
         self.log(group).next_back().map_or(BOOT_INDEX, |it| it.entry.index)
-    }
-
-    /// Returns the number of terms that have committed entries in the root group.
-    pub fn terms(&self) -> u64 {
-        let mut terms: Vec<Term> = self.log(GroupId::ROOT).map(|it| it.entry.term).collect();
-        terms.dedup();
-        terms.len() as u64
     }
 
     pub fn revision(&self, group: GroupId) -> i64 {
@@ -171,42 +170,43 @@ impl Checker {
         model
     }
 
-    /// Describes an entry for the event log, if `host` was the first to apply it, at `now_us`.
-    pub fn describe_commit(
-        &self,
+    /// Adds a committed entry to the history. Describes it for the event log if it is new.
+    pub fn on_commit(
+        &mut self,
         now_us: u64,
-        host: usize,
         group: GroupId,
-        index: LogIndex,
-    ) -> Option<String> {
-        let first = self.logs.get(&group)?.get(&index);
-        let entry = &first.filter(|it| (it.host, it.applied_us) == (host, now_us))?.entry;
-        let mut text = describe::DESCRIBER.entry(entry);
-        if self.initial.contains_key(&group) {
-            text += &format!(" (rev {})", self.history.model(group).revision());
+        entry: &Entry,
+    ) -> Result<Option<String>, Violation> {
+        let log = self.logs.entry(group).or_default();
+        if log.contains_key(&entry.index) {
+            return Ok(None);
         }
-        Some(format!("{host} group {group}: first to apply {index}@{}: {text}", entry.term))
+        log.insert(entry.index, Committed { entry: entry.clone(), applied_us: now_us });
+
+        if self.initial.contains_key(&group) {
+            self.history.commit(now_us, group, entry, proposals_of(entry))?;
+        }
+        Ok(self.is_verbose.then(|| self.describe_commit(group, entry)))
     }
 
-    /// Checks an entry that `host` is about to apply, and adds it to the history if it is new.
-    pub fn applying(&mut self, now_us: u64, host: usize, group: GroupId, entry: &Entry) -> Checked {
-        let log = self.logs.entry(group).or_default();
-        if let Some(first) = log.get(&entry.index) {
-            ensure!(
-                (first.entry.term, &first.entry.data) == (entry.term, &entry.data),
-                "state-machine-safety",
-                "group {group} index {}: member {host} applies another entry than member {} did{}",
-                entry.index,
-                first.host,
-                contrast(("first", &first.entry), ("second", entry))
-            );
-            return Ok(());
+    fn describe_commit(&self, group: GroupId, entry: &Entry) -> String {
+        let what = describe::DESCRIBER.entry(entry);
+        let mut text = format!("first to apply {}@{}: {what}", entry.index, entry.term);
+        if self.initial.contains_key(&group) {
+            text += &format!(" (rev {})", self.revision(group));
         }
-        log.insert(entry.index, Committed { entry: entry.clone(), applied_us: now_us, host });
-        if !self.initial.contains_key(&group) {
-            return Ok(());
+        text
+    }
+
+    /// A keyspace that is being loaded from a backup is not yet what the model begins with.
+    pub fn check_publication(&self, publication: &Publication<'_>) -> Checked {
+        let group = publication.group;
+        match self.initial.get(&group) {
+            Some(initial) if publication.view.revision() > initial.revision() => {
+                publication.check(self.history.model(group), self.committed(group))
+            }
+            _ => Ok(()),
         }
-        self.history.commit(now_us, group, entry, proposals_of(entry))
     }
 
     /// Finds the entry of a write (see `History::find_index`). The entry has no caller if the

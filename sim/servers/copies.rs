@@ -246,7 +246,7 @@ impl Scenario<'_> {
         fates[0] = Fate::Intact;
         self.cause_outage(&fates, false).await;
         let restored = self.restored_disk();
-        world.with(0, |machine| machine.disk = restored);
+        world.with(0, |machine| machine.exchange_disk(restored));
 
         let has_run = self.chance(2);
         if has_run {
@@ -372,7 +372,7 @@ impl Scenario<'_> {
                 Fate::Wiped => MemDisk::new(self.client.draw(u64::MAX)),
                 Fate::Intact | Fate::Behind => continue,
             };
-            world.with(host, |machine| machine.disk = disk);
+            world.with(host, |machine| machine.exchange_disk(disk));
         }
     }
 
@@ -446,6 +446,7 @@ impl Scenario<'_> {
     /// Copies the disk of `host` to its spare machine, and returns that machine.
     fn clone_machine(&self, host: usize) -> usize {
         self.world.recorder.fired(Fault::Copies);
+        self.world.abandon_history();
         let (clone, image) = (host + self.members.len(), self.image(host));
         self.world.with(clone, |machine| machine.disk = image);
         if self.chance(3) {

@@ -6,6 +6,7 @@
 
 use super::world::{Condition, Machine, Role, World};
 use crate::checkers::invariants::control::control;
+use crate::isolation::lock;
 use crate::plan::SECOND;
 use quorate::kv::BootConfig;
 use quorate::kv::types::NodeId;
@@ -43,7 +44,7 @@ pub async fn inject(world: &Arc<World>, host: usize, fault: Fault, seed: u64) {
         world.kill(host, true);
     }
     let disk = world.with(host, |machine| {
-        machine.condition = Condition::Damaged;
+        (machine.condition, machine.damage) = (Condition::Damaged, Some(fault));
         machine.disk.clone()
     });
     let must_start = if rng.chance(1, 2) {
@@ -172,22 +173,34 @@ fn lost_members(world: &World) -> Vec<NodeId> {
         .collect()
 }
 
-/// Follows docs/recovery/damage.md whenever a member logs that its damaged entry needs an answer
+/// Follows docs/recovery/damage.md whenever a member reports that its damaged entry needs an answer
 /// from a lost member, and from no other.
 ///
 /// Only the lost member's disk was damaged, so the entry is a torn write that was never
 /// acknowledged. The checkers therefore still require that no write is lost.
 pub async fn discard_torn_entries(world: &Arc<World>) -> Infallible {
-    world.log_counts.take_missing_entries();
+    let take_awaited = |host| world.with(host, |it| std::mem::take(&mut it.awaits_answers_of));
+    world.hosts().for_each(|host| drop(take_awaited(host)));
+
     loop {
         world.sleep_us(SECOND).await;
-        for (host, report) in world.log_counts.take_missing_entries() {
-            let awaits = |id: &NodeId| report.contains(&format!("to answer: {id}."));
-            if world.node(host).is_some() && lost_members(world).iter().any(awaits) {
+        for host in world.hosts() {
+            if let (Some(node), [awaited]) = (world.node(host), &take_awaited(host)[..])
+                && lost_members(world).contains(awaited)
+            {
                 world.kill(host, false);
                 let disk: Arc<dyn Disk> = Arc::new(world.with(host, |it| it.disk.clone()));
                 let discarded = discard(&disk);
                 world.recorder.note(|| format!("{host} discards damaged entries: {discarded:?}"));
+
+                for Discarded { first, .. } in discarded.into_iter().flatten() {
+                    let safety = &mut lock(&world.checkers).safety;
+                    world.recorder.check(safety.on_discard(
+                        node.member_id(),
+                        first.group,
+                        first.index,
+                    ));
+                }
                 world.start(host, Role::Member);
             }
         }

@@ -71,7 +71,8 @@ impl SimDisk {
             let is_wal = path.components().any(|it| it.as_os_str() == "wal");
             let (process, device) =
                 (&self.sim_process, if is_wal { Device::Wal } else { Device::Store });
-            process.charge_us(process.recorder.lasting_sync_us(process.host, device));
+            let begins_us = process.recorder.now_us() + process.debt_us();
+            process.charge_us(process.recorder.lasting_sync_us(process.host, device, begins_us));
             if let stall_us @ 1.. = process.rest_of_stall_us(Stall::Syncs(device)) {
                 process.charge_us(stall_us);
             }

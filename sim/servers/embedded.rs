@@ -262,7 +262,7 @@ impl Scenario<'_> {
         world.recorder.note(|| format!("{host} starts process {number} as a bank"));
         world.fabric.power_on(host);
         let node = Handle::current().create_node().build();
-        world.log_counts.know(node.id(), host);
+        world.recorder.add_process(node.id(), host);
         let costs = Costs { write_us: world.plan.write_us, sync_us: world.plan.sync_us };
         let power = Box::new(move || weak.upgrade().iter().for_each(|it| it.kill(host, true)));
         let process = SimProcess::new(number, host, costs, world.recorder.clone(), node, power);
@@ -270,7 +270,7 @@ impl Scenario<'_> {
             machine.process = Some(Process::new(process.clone(), Role::Operated));
             machine.disk.clone()
         });
-        let io = io(&process, &disk, &world.fabric, &world.plan);
+        let io = io(world, &process, &disk, Role::Operated);
         let mut config =
             Config::new(name, "/data", peer_url(host), peers.iter().copied().map(peer_url));
         config.cache_bytes = 1 << 20;

@@ -27,6 +27,7 @@ use quorate_dst::faults::Fault;
 use quorate_dst::kit::difference::contrast;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::{broken, ensure, rule};
+use quorate_engine::types::placement::Placement;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -314,6 +315,7 @@ impl FinalChecks {
         let before = lock(&world.checker).committed(group);
         // A lease may have just expired, and some member may not have applied the revoke yet.
         let is_caught_up = self.is_applied_everywhere(group);
+        let placements = self.placements(group);
         let range = RangeRequest { serializable: true, ..everything() };
         let revision = self.await_read(keyspace, host, range).await;
         let channel = self.session.channel(keyspace, host);
@@ -345,14 +347,21 @@ impl FinalChecks {
         }
         let hash = MaintenanceClient::new(channel).hash_kv(pb::HashKvRequest { revision: 0 }).await;
         // A move or damage may fail these calls, and nothing else.
-        let may_fail =
-            keyspace.is_placed || world.with(host, |it| it.condition == Condition::Damaged);
+        let has_moved =
+            placements != self.placements(group) || placements.iter().any(Placement::is_moving);
+        let may_fail = has_moved || world.with(host, |it| it.condition == Condition::Damaged);
         ensure!(
             may_fail || hash.is_ok() && lease_error.is_none(),
             "no-service",
             "member {host} fails in a settled cluster: {lease_error:?}, {hash:?}"
         );
         hash.map_or(Ok(()), |hash| lock(&world.checker).hash_kv(group, host, hash.get_ref()))
+    }
+
+    /// Returns the group's placement as each member knows it.
+    fn placements(&self, group: GroupId) -> Vec<Placement> {
+        let nodes = self.world.hosts().filter_map(|host| self.world.node(host));
+        nodes.filter_map(|node| node.cluster_state().catalogue.placement(group).cloned()).collect()
     }
 
     async fn stop_all(&self) -> Checked {

@@ -8,7 +8,6 @@ use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::world::{Condition, Process, Role, World};
 use super::{damage, early_clients, flags};
-use crate::isolation::lock;
 use madsim::runtime::Handle;
 use quorate::api::Spawner;
 use quorate::api::admission::tokens::AuthOptions;
@@ -16,14 +15,12 @@ use quorate::api::connection::server::{RequestHandler as _, Server, ServerOption
 use quorate::api::dispatch::{Front, Setup};
 use quorate::api::routing::forwarding::Relay;
 use quorate::api::rpc_table::Counters;
-use quorate::kv::types::{Entry, GroupId};
-use quorate::member::{NodeHandle, Observer, Running};
+use quorate::member::{NodeHandle, Running};
 use quorate::migration::Dialer;
 use quorate_cli::server::{self, serving};
+use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::world::limits::with_small_limits;
-use quorate_dst::{broken, rule};
-use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Io, TaskKind};
 use quorate_engine::runtime::shared::ExitReason;
 use std::sync::atomic::Ordering;
@@ -43,7 +40,7 @@ impl World {
         self.recorder.note(|| format!("{host} starts process {number} as {role:?}"));
         self.fabric.power_on(host);
         let node = Handle::current().create_node().name(format!("m{host}-{number}")).build();
-        self.log_counts.know(node.id(), host);
+        self.recorder.add_process(node.id(), host);
         let costs = Costs { write_us: self.plan.write_us, sync_us: self.plan.sync_us };
         let weak = Arc::downgrade(self);
         let power = Box::new(move || {
@@ -59,7 +56,7 @@ impl World {
             machine.end = None;
             machine.disk.clone()
         });
-        let io = io(&sim_process, &disk, &self.fabric, &self.plan);
+        let io = io(self, &sim_process, &disk, role);
         let weak = Arc::downgrade(self);
         sim_process.spawn(async move {
             let end = run(&weak, host, number, role, io).await;
@@ -86,7 +83,7 @@ impl World {
         self.recorder.event(0xb2, number, &[]);
         self.recorder.note(|| format!("{host} process {number} exits: {end:?}"));
         process.sim_process.kill();
-        self.fabric.process_gone(host, number, false);
+        self.process_gone(host, number, false);
         let (disk, armed_disk_fault, stopping, condition) = self.with(host, |machine| {
             machine.end = Some((role, format!("{end:?}")));
             (machine.disk.clone(), machine.armed_disk_fault, machine.stopping, machine.condition)
@@ -184,11 +181,6 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     // Such a member is a cluster of its own until a peer reaches it (`lost_disk` checks that part). The
     // workload's model does not describe it, but it must not affect the real cluster.
     let is_second_cluster = role == Role::Wiped && config.initial_cluster.len() == 1;
-    if role == Role::Operated {
-        options.start.observer = world.upgrade().and_then(|world| world.observer.get().cloned());
-    } else if !is_second_cluster {
-        options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
-    }
     let running = match quorate::startup::start(&io, options).await {
         Ok(running) => Arc::new(running),
         Err(error) => return End::Refused(error.to_string()),
@@ -287,47 +279,5 @@ impl serving::Process for SimulatedProcess {
             early_clients::connect(&world, self.host);
         }
         Ok(server)
-    }
-}
-
-/// Passes the entries that a process is about to apply to the checker.
-struct ApplyObserver {
-    world: Weak<World>,
-    host: usize,
-    role: Role,
-}
-
-impl Observer for ApplyObserver {
-    fn installing(&self, step: &InstallStep) {
-        if let Some(world) = self.world.upgrade() {
-            lock(&world.liveness.transfers).record(self.host, step);
-        }
-    }
-
-    fn applying(&self, group: GroupId, entries: &[Entry]) {
-        let Some(world) = self.world.upgrade() else { return };
-        if self.role != Role::Member {
-            let rule = match self.role {
-                Role::Wiped => rule!("wiped-applies"),
-                _ => rule!("foreign-heard"),
-            };
-            let detail = format!(
-                "machine {} with role {:?} must not apply entries, but applied {entries:?}",
-                self.host, self.role
-            );
-            world.violated(rule, detail);
-            return;
-        }
-        let now_us = world.recorder.now_us();
-        for entry in entries {
-            let checked = lock(&world.checker).applying(now_us, self.host, group, entry);
-            if world.recorder.is_verbose
-                && let Some(line) =
-                    lock(&world.checker).describe_commit(now_us, self.host, group, entry.index)
-            {
-                world.recorder.note(|| line);
-            }
-            world.recorder.check(checked);
-        }
     }
 }

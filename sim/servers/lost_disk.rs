@@ -106,7 +106,7 @@ impl Scenario<'_> {
         }
         self.wipe(host);
         if let Some(copy) = early_copy.filter(|_| is_sole_founder && chance(3)) {
-            world.with(host, |it| it.disk = copy);
+            world.with(host, |it| it.exchange_disk(copy));
             self.backdate_first_start(host, 61);
         }
         if chance(2) {

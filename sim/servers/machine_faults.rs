@@ -8,7 +8,6 @@ use super::plan::DAMAGES;
 use super::world::{Role, World};
 use super::{damage, membership, tasks};
 use crate::checkers::invariants::control::control;
-use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
@@ -168,7 +167,6 @@ async fn slow_disk(world: &Arc<World>, target: Target) {
 /// Fills the disk for a while. The member must keep running.
 async fn fill_disk(world: &Arc<World>, target: Target) {
     let disk = world.with(target.host, |machine| machine.disk.clone());
-    lock(&world.checker).history.full_disk = true;
     disk.set_capacity(Some(disk.used_bytes() + (target.number % 4) * (16 << 10)));
     world.sleep_us(target.for_us).await;
     if world.node(target.host).is_some_and(|node| node.disk_report().is_full()) {
@@ -264,13 +262,17 @@ async fn wipe(world: &Arc<World>, target: Target) {
 }
 
 /// Runs a member of another cluster at the address of `host`, where it accepts and dials
-/// connections. Returns whether both sides logged a cluster ID mismatch.
+/// connections. Returns whether both sides have seen a cluster ID mismatch.
 pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) -> bool {
-    let log_counts = &world.log_counts;
+    let mismatches = || {
+        let of = |host| world.with(host, |machine| machine.cluster_id_mismatches);
+        (of(host), world.hosts().filter(|other| *other != host).map(of).sum::<u64>())
+    };
+
     world.kill(host, false);
     let empty = MemDisk::new(world.plan.seed);
     let own = world.with(host, |machine| std::mem::replace(&mut machine.disk, empty));
-    let (by_it, by_us) = (log_counts.refused_by(host), log_counts.refused_by_others(host));
+    let (by_it, by_us) = mismatches();
     world.start(host, Role::Foreign);
     world.sleep_us(for_us).await;
     if has_leader(world, host) {
@@ -279,7 +281,7 @@ pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) ->
             format!("machine {host} belongs to another cluster, but has a leader"),
         );
     }
-    let both = log_counts.refused_by(host) > by_it && log_counts.refused_by_others(host) > by_us;
+    let both = mismatches().0 > by_it && mismatches().1 > by_us;
     if both {
         world.recorder.mattered(Fault::ForeignPeer);
     }

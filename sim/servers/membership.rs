@@ -135,6 +135,7 @@ impl Change {
         let disk = MemDisk::new(self.client.draw(u64::MAX));
         world.with(host, |machine| {
             (machine.disk, machine.condition) = (disk, Condition::Joining);
+            (machine.damage, machine.may_lose_wal_tail) = (None, false);
             machine.flags = [("initial-cluster-state", "existing".to_owned())].into();
         });
         while world.node(host).is_none() {

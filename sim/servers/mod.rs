@@ -23,6 +23,7 @@ mod clock;
 mod closed_keyspaces;
 mod connections;
 mod copies;
+mod cost;
 mod damage;
 mod direct;
 mod direct_clients;
@@ -37,7 +38,9 @@ mod flags;
 mod gateway;
 mod hold;
 mod idle_keyspaces;
+mod inspection;
 mod keyspaces;
+mod lasting;
 mod launch;
 mod leaderless;
 mod lease_holders;
@@ -63,6 +66,7 @@ mod select;
 mod session;
 mod shards;
 mod spreading;
+mod standstill;
 mod tasks;
 mod tenants;
 mod timed;
@@ -79,14 +83,16 @@ pub use plan::{plan, space};
 use crate::checkers::invariants::is_corrupted;
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
-use log_capture::{Log, LogCounts};
+use log_capture::Log;
 use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::job::{Job, Outcome};
 use quorate_dst::kit::raft::Checked;
+use quorate_raft::buggify;
 use run_state::Recorder;
 use select::{First, race};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use timer_wheel::Wheel;
 use world::World;
@@ -98,7 +104,7 @@ type MakePlan = fn(&Plan) -> Plan;
 type Run = fn(&Arc<World>) -> Pin<Box<dyn Future<Output = Checked> + '_>>;
 
 /// The parts that run one cluster at a time.
-const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 9] = [
+const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 10] = [
     (Part::Operator, operator::plan_with_faults, |world| Box::pin(operator::run(world.clone()))),
     (Part::LostDisk, lost_disk::plan, |world| Box::pin(lost_disk::run(world))),
     (Part::Embedded, lost_disk::plan, |world| Box::pin(embedded::run(world))),
@@ -108,6 +114,7 @@ const SINGLE_CLUSTERS: [(Part, MakePlan, Run); 9] = [
     (Part::Timed, Plan::clone, |world| Box::pin(timed::run(world))),
     (Part::Timeouts, timeouts::slow_plan, |world| Box::pin(timeouts::run_slow(world))),
     (Part::Outage, outages::plan, |world| Box::pin(outages::run(world))),
+    (Part::Cost, cost::plan, |world| Box::pin(cost::run(world))),
 ];
 
 /// Runs the checker self-tests for the invariants that are specific to this tier.
@@ -140,10 +147,9 @@ pub fn self_check() {
 pub async fn run_seed(job: Job) -> Outcome {
     let wheel = Wheel::new();
     let recorder = Recorder::new(wheel.clone(), job.verbose);
-    let log_counts = Arc::new(LogCounts::default());
-    let log = Log { recorder: recorder.clone(), log_counts: log_counts.clone() };
+    let log = Log(recorder.clone());
     let _listening = tracing::subscriber::set_default(log);
-    let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
+    let world = World::new(plan(&job.seed), recorder.clone());
     world.plan.enable_buggify();
     lock(&recorder.coverage).begin();
     let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
@@ -161,20 +167,19 @@ pub async fn run_seed(job: Job) -> Outcome {
     let mut worlds = vec![Arc::downgrade(&world)];
     for (part, plan, run) in SINGLE_CLUSTERS {
         if runs(&world.plan, part) && !recorder.is_broken() {
-            let world = World::new(plan(&world.plan), recorder.clone(), world.log_counts.clone());
+            // Small limits make requests wait or fail by design.
+            if matches!(part, Part::Outage | Part::Cost) {
+                buggify::enable(None);
+            }
+
+            let world = World::new(plan(&world.plan), recorder.clone());
             worlds.push(Arc::downgrade(&world));
             recorder.check(run(&world).await);
             world.hosts().for_each(|host| world.kill(host, false));
         }
     }
     if runs(&world.plan, Part::Migration) && !recorder.is_broken() {
-        let new = |side| {
-            World::new(
-                migration::plan(&world.plan, side),
-                recorder.clone(),
-                world.log_counts.clone(),
-            )
-        };
+        let new = |side| World::new(migration::plan(&world.plan, side), recorder.clone());
         let sides = Vec::from_iter((0..migration::sides(&world.plan)).map(new));
         worlds.extend(sides.iter().map(Arc::downgrade));
         recorder.check(migration::run(sides.clone()).await);
@@ -195,7 +200,8 @@ pub async fn run_seed(job: Job) -> Outcome {
         acked,
         elections: world.elections(),
         restarts: world.restarts(),
-        snapshots: world.log_counts.installs(),
+        snapshots: recorder.snapshots.load(Ordering::Relaxed),
+        counts: recorder.take_counts(),
         faults,
         violation: recorder.take_violation(),
         lines: recorder.take_lines(),
@@ -237,7 +243,9 @@ async fn run_phases(world: &Arc<World>) {
             wait::spawn(world, "a tenant's scenario", tenants::Tenant::run(world.clone(), number))
         })
         .collect();
+    lasting::begin_episodes(world);
     nemesis::run(world.clone()).await;
+    world.recorder.check(standstill::check(world).await);
     if world.recorder.is_broken() {
         return;
     }

@@ -11,7 +11,6 @@ use crate::plan::pick;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_dst::faults::{Act, Fault};
-use quorate_dst::kit::net::partitions;
 use quorate_dst::nemesis::Nemesis;
 use quorate_raft::types::prng::Prng;
 use std::sync::atomic::Ordering;
@@ -99,16 +98,15 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
     let a_while_us = world.plan.tick_us + (number >> 8) % (4 * world.plan.election_us());
     match act {
         Act::Heal => heal_links(world),
-        Act::Partition { side } => cut_where(world, Fault::Partition, partitions::sides(side)),
-        Act::OneWay { from, to } => cut_where(world, Fault::OneWay, |a, b| (a, b) == (from, to)),
-        Act::Bridge { middle, side } => {
-            let is_cut = partitions::bridge(members, middle, side.is_multiple_of(2));
-            cut_where(world, Fault::Bridge, is_cut);
-        }
-        Act::Ring => cut_where(world, Fault::Ring, partitions::ring(members)),
-        Act::IsolateLeader => {
-            if let Some(leader) = world.leader() {
-                cut_where(world, Fault::IsolateLeader, partitions::sides(1 << leader));
+        Act::Partition { .. }
+        | Act::OneWay { .. }
+        | Act::IsolateLeader
+        | Act::Minority { .. }
+        | Act::Bridge { .. }
+        | Act::Ring => {
+            if let Some((fault, links)) = act.cut_links(members, world.leader()) {
+                recorder.fired(fault);
+                links.into_iter().for_each(|(from, to)| world.fabric.cut(from, to, fault));
             }
         }
         Act::SlowLink { from, to } => {
@@ -136,6 +134,10 @@ pub fn carry_out(world: &Arc<World>, act: Act, number: u64) {
         Act::Defragment { member } | Act::Operate { member, .. } => defragment(world, member),
         Act::Burst { draw, calls, .. } => {
             lock(&world.racers).push(tasks::spawn(clients::burst(world.clone(), draw, calls)))
+        }
+        Act::Cancel { member } => {
+            recorder.fired(Fault::Cancel);
+            world.cancellations[member].notify_waiters();
         }
         Act::HoldMessage { from, to, draw } => {
             world.fabric.hold(from, to, world.round_trips_us(draw))
@@ -184,15 +186,6 @@ fn heal_links(world: &World) {
         for to in world.hosts() {
             world.fabric.heal_link(from, to);
             world.fabric.set_slow(from, to, false);
-        }
-    }
-}
-
-fn cut_where(world: &World, fault: Fault, is_cut: impl Fn(usize, usize) -> bool) {
-    world.recorder.fired(fault);
-    for from in world.hosts() {
-        for to in world.hosts().filter(|to| from != *to && is_cut(from, *to)) {
-            world.fabric.cut(from, to, fault);
         }
     }
 }
@@ -255,4 +248,25 @@ fn defragment(world: &Arc<World>, host: usize) {
             client.world.recorder.mattered(Fault::Defragment);
         }
     });
+}
+
+/// Returns the machines that `act` hits, or whose links it does.
+pub fn victims(world: &World, act: Act) -> Vec<usize> {
+    match act {
+        Act::Heal | Act::Transfer { .. } | Act::Cancel { .. } => Vec::new(),
+        Act::Partition { side } => {
+            let (inside, outside) = world.hosts().partition::<Vec<_>, _>(|it| side >> it & 1 == 1);
+            std::cmp::min_by_key(inside, outside, Vec::len)
+        }
+        Act::Crash { member, .. }
+        | Act::CrashInWrite { member, .. }
+        | Act::Pause { member, .. }
+        | Act::SlowDisk { member, .. }
+        | Act::HoldWorker { member, .. }
+        | Act::Server { member, .. } => vec![member],
+        Act::OneWay { from, to } | Act::SlowLink { from, to } => vec![from, to],
+        Act::HoldMessage { from, to, .. } => vec![from, to],
+        Act::IsolateLeader => Vec::from_iter(world.leader()),
+        _ => world.hosts().collect(),
+    }
 }

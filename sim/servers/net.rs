@@ -215,15 +215,20 @@ impl Fabric {
 
     /// Heals all links and disables tail latency. Streams that were already damaged stay damaged.
     pub fn heal_all(&self) {
+        self.heal_all_but_cuts();
+        let hosts = self.plan.members;
+        for from in 0..hosts {
+            (0..hosts).for_each(|to| self.heal_link(from, to));
+        }
+    }
+
+    pub fn heal_all_but_cuts(&self) {
         self.state().is_fault_free = true;
         let hosts = self.plan.members;
         for from in 0..hosts {
             self.set_deaf(from, false);
             self.state().hosts[from].is_undialable = false;
-            for to in 0..hosts {
-                self.set_slow(from, to, false);
-                self.heal_link(from, to);
-            }
+            (0..hosts).for_each(|to| self.set_slow(from, to, false));
         }
     }
 

@@ -4,12 +4,13 @@ use crate::plan::{MS, OpKind, Plan, Seed};
 use quorate_dst::faults::Fault;
 use quorate_dst::plan::swarm::Swarm;
 use quorate_dst::plan::variation;
-use quorate_dst::search::Space;
+use quorate_dst::search::{self, Space};
 
 /// The faults that this tier supports.
 pub const FAULTS: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Minority,
     Fault::Bridge,
     Fault::Ring,
     Fault::Undialable,
@@ -55,7 +56,9 @@ pub const FAULTS: &[Fault] = &[
     Fault::Buggify,
     Fault::Settings,
     Fault::Copies,
+    Fault::Episodes,
     Fault::Burst,
+    Fault::Cancel,
     Fault::HeldMessage,
     Fault::HeldWorker,
     Fault::OperatorStep,
@@ -76,6 +79,7 @@ const TRANSIENT: &[Fault] = &[
     Fault::Transfer,
     Fault::SlowDisk,
     Fault::Burst,
+    Fault::Cancel,
     Fault::HeldMessage,
     Fault::HeldWorker,
     Fault::OperatorStep,
@@ -101,6 +105,7 @@ pub fn with_transient_faults(mut plan: Plan, seed_plan: &Plan) -> Plan {
 const NEEDS_PEER: &[Fault] = &[
     Fault::Partition,
     Fault::OneWay,
+    Fault::Minority,
     Fault::Bridge,
     Fault::Ring,
     Fault::Undialable,
@@ -154,11 +159,6 @@ pub fn plan(seed: &Seed) -> Plan {
         }
     }
     plan.vary(&allows);
-
-    // Small limits make requests fail by design, and they hold for all clusters of a seed.
-    if variation::value(seed, ONLY) == Some(Part::Outage as u64) {
-        plan.faults.remove(&Fault::Buggify);
-    }
     plan
 }
 
@@ -182,6 +182,7 @@ pub enum Part {
     Timeouts,
     Shards,
     Outage,
+    Cost,
     /// A timed run, which has no other part. The suffix `/timed:1` selects it.
     Timed,
 }
@@ -192,8 +193,9 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
     match (variation::value(&plan.name, ONLY), part) {
         (_, Part::Timed) => plan.is_timed,
         _ if plan.is_timed => false,
-        (Some(only), _) if only <= Part::Outage as u64 => only == part as u64,
+        (Some(only), _) if only <= Part::Cost as u64 => only == part as u64,
         (_, Part::Main) => true,
+        (_, Part::Cost) => plan.seed.is_multiple_of(4) && !plan.on(Fault::Buggify),
         (_, Part::Operator) => plan.on(Fault::Operator),
         (_, Part::LostDisk) => plan.on(Fault::Wipe),
         (_, Part::Migration) => plan.on(Fault::Migration),
@@ -208,39 +210,27 @@ pub fn runs(plan: &Plan, part: Part) -> bool {
 
 pub fn space() -> Space {
     use Part::*;
-    let parts = [
-        Main,
-        Outage,
-        Operator,
-        Migration,
-        Application,
-        Outage,
-        LostDisk,
-        Main,
-        Timeouts,
-        Main,
-        Migration,
-        Main,
-        Application,
-        Embedded,
-        Main,
-        Migration,
-        Application,
-        Main,
-        Operator,
-        Migration,
-        Main,
-        Copies,
-        Outage,
-        Shards,
-        Shards,
+    let weights = [
+        (Cost, 1),
+        (Main, 14),
+        (Outage, 4),
+        (Operator, 5),
+        (Migration, 7),
+        (Application, 5),
+        (Shards, 3),
+        (LostDisk, 1),
+        (Timeouts, 1),
+        (Embedded, 1),
+        (Copies, 1),
     ];
+    let part = |(part, weight)| search::Part { suffix: (ONLY, part as u64), weight };
+
     // The others would change the run before the branch.
     let can_aim = |it: &Fault| is_act(*it) && !DAMAGES.contains(it) && *it != Fault::RemoveMember;
     Space {
         faults: FAULTS.to_vec(),
         aims: FAULTS.iter().copied().filter(can_aim).collect(),
-        parts: parts.map(|it| (ONLY, it as u64)).into(),
+        parts: weights.map(part).into(),
         timed_one_in: 3,
         ..Space::default()
     }

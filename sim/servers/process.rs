@@ -13,6 +13,7 @@ use quorate_dst::broken;
 use quorate_dst::faults::Fault;
 use quorate_dst::timed::{Device, NEVER_US};
 use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
+use std::any::Any;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -50,8 +51,6 @@ pub struct SimProcess {
     node: NodeHandle,
     dead: AtomicBool,
     debt_us: AtomicU64,
-    /// When the core began a disk operation that never ends, until someone asks. Otherwise 0.
-    core_hang_us: AtomicU64,
     /// The number of faults that have paused the process.
     pauses: AtomicU64,
     pub slow_disk: AtomicBool,
@@ -80,7 +79,6 @@ impl SimProcess {
             node,
             dead: AtomicBool::new(false),
             debt_us: AtomicU64::new(0),
-            core_hang_us: AtomicU64::new(0),
             pauses: AtomicU64::new(0),
             slow_disk: AtomicBool::new(false),
             stall: OnceLock::new(),
@@ -124,6 +122,11 @@ impl SimProcess {
         self.debt_us.fetch_add(us, Ordering::Relaxed);
     }
 
+    /// Returns the latency of the operations that the running task has yet to wait for.
+    pub fn debt_us(&self) -> u64 {
+        self.debt_us.load(Ordering::Relaxed)
+    }
+
     pub fn stall(&self, what: Stall, until_us: u64) {
         self.stall.set((what, until_us)).expect("a process stalls only once");
     }
@@ -132,10 +135,6 @@ impl SimProcess {
     pub fn rest_of_stall_us(&self, what: Stall) -> u64 {
         let stall = self.stall.get().filter(|it| it.0 == what);
         stall.map_or(0, |(_, until_us)| until_us.saturating_sub(self.recorder.now_us()))
-    }
-
-    pub fn take_core_hang_us(&self) -> Option<u64> {
-        Some(self.core_hang_us.swap(0, Ordering::Relaxed)).filter(|at_us| *at_us > 0)
     }
 
     pub fn trace(&self, kind: u64, number: u64, what: &[u8]) {
@@ -169,11 +168,16 @@ impl SimProcess {
 pub struct SimTasks {
     pub sim_process: Arc<SimProcess>,
     pub apply_threads: usize,
+    pub witnesses: Vec<Box<dyn Any + Send + Sync>>,
 }
 
 impl Tasks for SimTasks {
     fn threads(&self) -> tasks::Threads {
         tasks::Threads { apply: self.apply_threads }
+    }
+
+    fn witnesses(&self) -> &[Box<dyn Any + Send + Sync>] {
+        &self.witnesses
     }
 
     fn owes_disk_time(&self) -> bool {
@@ -187,7 +191,6 @@ impl Tasks for SimTasks {
             TaskKind::Dedicated => {
                 self.sim_process.spawn(DedicatedTask {
                     sim_process: self.sim_process.clone(),
-                    is_core: name == "core",
                     applies: name == "state",
                     task,
                     sleep: None,
@@ -238,7 +241,6 @@ fn detect_busy_loop(
 /// disk operations that it performed.
 struct DedicatedTask {
     sim_process: Arc<SimProcess>,
-    is_core: bool,
     applies: bool,
     task: BoxFuture<()>,
     sleep: Option<Sleep>,
@@ -267,11 +269,7 @@ impl Future for DedicatedTask {
                 return polled;
             }
 
-            let SimProcess { recorder, core_hang_us, .. } = &*self.sim_process;
-            if self.is_core && debt >= NEVER_US {
-                core_hang_us.store(recorder.now_us(), Ordering::Relaxed);
-            }
-            self.sleep = Some(recorder.wheel.sleep_us(debt.min(NEVER_US)));
+            self.sleep = Some(self.sim_process.recorder.wheel.sleep_us(debt.min(NEVER_US)));
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use super::connections::{Delays, Target};
 use super::failure::{Failure, is_unprocessed};
+use super::select::{First, race};
 use super::world::{Keyspace, World};
 use super::{direct, gateway};
 use crate::isolation::lock;
@@ -15,6 +16,7 @@ use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
 use quorate::kv::types::auth::ROOT;
 use quorate::kv::types::{ApiError, GroupId};
+use quorate_dst::faults::Fault;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
@@ -206,7 +208,13 @@ impl Service<Request<Body>> for Channel {
                 request.headers_mut().insert("token", token.parse().expect("a token is ASCII"));
             }
 
-            let response = match channel.exchange(request).await {
+            let cancellation = channel.world.cancellations[channel.host].notified();
+            let First::A(exchanged) = race(channel.exchange(request), cancellation).await else {
+                channel.world.recorder.mattered(Fault::Cancel);
+                return Err(Lost);
+            };
+
+            let response = match exchanged {
                 Ok(response) => response,
                 Err(status) if channel.reports_unprocessed && is_unprocessed(&status) => {
                     status.into_http()

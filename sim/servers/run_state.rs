@@ -12,7 +12,8 @@ use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes, text};
 use quorate_dst::timed::{Device, LastingFaults};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 
 /// Maximum number of lines kept for a failure report or an event log.
 const LINES_MAX: usize = 200_000;
@@ -31,13 +32,17 @@ pub struct Recorder {
     /// Whether the event log is recorded.
     pub is_verbose: bool,
     names: Mutex<MemberNames>,
+    /// The machine of each process, by its madsim node.
+    machines: Mutex<BTreeMap<madsim::task::NodeId, usize>>,
+    /// The number of Raft snapshots that members have installed.
+    pub snapshots: AtomicU64,
     trace: Mutex<Trace>,
     pub coverage: Mutex<Coverage>,
     counters: Mutex<Counters>,
     broken: Mutex<Option<Violation>>,
-    /// The lasting faults of a timed run, by which the disks and the network delay their work.
-    pub lasting_faults: OnceLock<LastingFaults>,
-    store_delayed_us: Mutex<BTreeMap<usize, u64>>,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+    /// The lasting faults, by which the disks and the network delay their work.
+    pub lasting_faults: Mutex<LastingFaults>,
 }
 
 impl Recorder {
@@ -46,6 +51,8 @@ impl Recorder {
             wheel,
             is_verbose: verbose,
             names: Mutex::default(),
+            machines: Mutex::default(),
+            snapshots: AtomicU64::new(0),
             trace: Mutex::new(Trace {
                 hash: EMPTY_HASH,
                 events: 0,
@@ -54,8 +61,8 @@ impl Recorder {
             counters: Mutex::default(),
             coverage: Mutex::default(),
             broken: Mutex::new(None),
-            lasting_faults: OnceLock::new(),
-            store_delayed_us: Mutex::default(),
+            lasting_faults: Mutex::default(),
+            counts: Mutex::default(),
         })
     }
 
@@ -90,12 +97,22 @@ impl Recorder {
 
     /// Sets whether the search may branch at the following events.
     pub fn allow_branches(&self, is_allowed: bool) {
-        lock(&self.coverage).mark = is_allowed.then(|| Mark { at_us: self.now_us(), member: None });
+        lock(&self.coverage).mark =
+            is_allowed.then(|| Mark { at_us: self.now_us(), member: None, waiting: None });
     }
 
     /// Makes reports name the member `id` after its machine.
     pub fn name(&self, id: NodeId, host: usize) {
         lock(&self.names).add(id, host);
+    }
+
+    pub fn add_process(&self, node: madsim::task::NodeId, host: usize) {
+        lock(&self.machines).insert(node, host);
+    }
+
+    /// Returns the machine of the process whose task is running.
+    pub fn running_machine(&self) -> Option<usize> {
+        lock(&self.machines).get(&madsim::plugin::node()).copied()
     }
 
     pub fn fired(&self, fault: Fault) {
@@ -105,26 +122,14 @@ impl Recorder {
         lock(&self.counters).mattered(fault);
     }
 
-    /// Returns by how much the lasting faults delay a sync that begins now.
-    pub fn lasting_sync_us(&self, host: usize, device: Device) -> u64 {
-        let faults = self.lasting_faults.get().into_iter();
-        let delay_us =
-            self.count_delays(faults.flat_map(|it| it.sync_delays(host, device, self.now_us())));
-
-        if device == Device::Store && delay_us > 0 {
-            lock(&self.store_delayed_us).entry(host).or_insert(self.now_us());
-        }
-        delay_us
-    }
-
-    /// Returns when a lasting fault has first delayed a sync of the host's store.
-    pub fn store_delayed_us(&self, host: usize) -> Option<u64> {
-        lock(&self.store_delayed_us).get(&host).copied()
+    /// Returns by how much the lasting faults delay a sync that begins at `at_us`.
+    pub fn lasting_sync_us(&self, host: usize, device: Device, at_us: u64) -> u64 {
+        self.count_delays(lock(&self.lasting_faults).sync_delays(host, device, at_us))
     }
 
     /// Returns by how much the lasting faults delay a message that is sent now.
     pub fn lasting_message_us(&self, link: (usize, usize), rng: &mut Prng) -> u64 {
-        let Some(faults) = self.lasting_faults.get() else { return 0 };
+        let faults = lock(&self.lasting_faults);
         self.count_delays(faults.message_delays(link, self.now_us(), rng.next_u64()))
     }
 
@@ -145,6 +150,13 @@ impl Recorder {
     pub fn take_violation(&self) -> Option<Violation> {
         let violation = lock(&self.broken).take()?;
         Some(Violation { detail: lock(&self.names).apply(&violation.detail), ..violation })
+    }
+
+    pub fn count(&self, what: &'static str, more: u64) {
+        *lock(&self.counts).entry(what).or_default() += more;
+    }
+    pub fn take_counts(&self) -> BTreeMap<&'static str, u64> {
+        std::mem::take(&mut lock(&self.counts))
     }
 
     pub fn counters(&self) -> Counters {

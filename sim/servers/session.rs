@@ -188,12 +188,12 @@ impl Session {
 
         if result.as_ref().is_err_and(|status| status.code() == Code::DeadlineExceeded) {
             let took_us = recorder.now_us() - began_us;
-            recorder.check(check_deadline(
-                host,
-                manner.timeout_us,
-                took_us,
-                world.plan.drift_ppm(),
-            ));
+
+            // A write that has found no leader for a request timeout gets this code, so that Go repeats it.
+            let is_write = matches!(sent.call, Call::Write(_) | Call::ReadTxn(_));
+            let unsent_us = is_write.then(|| world.plan.request_timeout_us());
+            let timeout_us = manner.timeout_us.into_iter().chain(unsent_us).min();
+            recorder.check(check_deadline(host, timeout_us, took_us, world.plan.drift_ppm()));
         }
         Some((host, result))
     }

@@ -2,7 +2,7 @@
 
 use super::checker::Checker;
 use super::connections::Connections;
-use super::log_capture::LogCounts;
+use super::inspection::Lineage;
 use super::net::Fabric;
 use super::process::SimProcess;
 use super::run_state::Recorder;
@@ -12,17 +12,18 @@ use crate::plan::{MS, Plan};
 use quorate::api::dispatch::Front;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, NodeId};
-use quorate::member::{NodeHandle, Observer, Running};
+use quorate::member::{NodeHandle, Running};
 use quorate::migration::Dialer;
+use quorate_dst::checkers::Checkers;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::progress::Transfers;
-use quorate_dst::kit::raft::Checked;
+use quorate_dst::kit::raft::{Checked, Safety};
 use quorate_engine::io::{BoxFuture, Io, MemDisk};
 use quorate_engine::tls::AcceptedConnection;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use tokio::sync::{SetOnce, mpsc};
+use tokio::sync::{Notify, SetOnce, mpsc};
 
 /// The kind of process that runs on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +49,7 @@ impl Role {
 pub struct Process {
     pub sim_process: Arc<SimProcess>,
     pub role: Role,
+    pub has_started: bool,
     pub running: Option<Arc<Running>>,
     /// The services for requests without a connection.
     pub front: Option<Front>,
@@ -60,7 +62,15 @@ pub struct Process {
 impl Process {
     pub fn new(sim_process: Arc<SimProcess>, role: Role) -> Process {
         let stop_signal = Arc::default();
-        Process { sim_process, role, running: None, front: None, client_port: None, stop_signal }
+        Process {
+            sim_process,
+            role,
+            has_started: false,
+            running: None,
+            front: None,
+            client_port: None,
+            stop_signal,
+        }
     }
 }
 
@@ -108,6 +118,16 @@ pub enum Condition {
 
 pub struct Machine {
     pub condition: Condition,
+    /// Whether the disk has been exchanged since the machine's member last started.
+    pub has_other_disk: bool,
+    /// Whether the disk is an old copy, which the other members must keep out of their history.
+    pub is_outsider: bool,
+    /// The fault that has damaged the disk, if any has.
+    pub damage: Option<Fault>,
+    /// The voters whose answers the member has last said that it needs for a damaged entry.
+    pub awaits_answers_of: Vec<NodeId>,
+    /// The handshakes of its processes that have failed for a cluster ID mismatch.
+    pub cluster_id_mismatches: u64,
     /// Whether a segment without mirrors has been damaged. That can look like a torn write.
     pub may_lose_wal_tail: bool,
     /// The ID of the last member of this cluster that ran on the machine.
@@ -131,6 +151,17 @@ pub struct Machine {
     pub served: BTreeMap<String, Served>,
 }
 
+impl Machine {
+    pub fn exchange_disk(&mut self, disk: MemDisk) {
+        (self.disk, self.has_other_disk) = (disk, true);
+    }
+
+    /// Returns whether the machine runs a member that has recovered from its files.
+    pub fn has_started(&self) -> bool {
+        self.process.as_ref().is_some_and(|it| it.has_started)
+    }
+}
+
 /// A simulated cluster with its machines, network and checkers.
 pub struct World {
     pub plan: Plan,
@@ -139,8 +170,12 @@ pub struct World {
     /// Whether clients use real connections. Otherwise they call the members' services directly.
     pub has_connections: bool,
     pub connections: Connections,
+    /// For each machine, makes the clients cancel the calls that wait there.
+    pub cancellations: Vec<Notify>,
+    /// The checkers of etcd's invariants, and those of the engine's.
     pub checker: Mutex<Checker>,
-    pub log_counts: Arc<LogCounts>,
+    pub checkers: Mutex<Checkers>,
+    pub lineage: Mutex<Lineage>,
     machines: Mutex<Vec<Machine>>,
     pub process_count: AtomicU64,
     /// Whether clients should stop sending requests.
@@ -157,8 +192,8 @@ pub struct World {
     pub tokens: Mutex<BTreeMap<(GroupId, &'static str), String>>,
     /// Connects the members to another cluster, for keyspaces that follow it.
     pub dialers: OnceLock<Vec<Arc<dyn Dialer>>>,
-    /// Observes the members that have the role `Operated`.
-    pub observer: OnceLock<Arc<dyn Observer>>,
+    /// Is notified whenever a member publishes a view.
+    pub on_publication: OnceLock<Arc<Notify>>,
     pub program: OnceLock<Arc<dyn Program>>,
     /// The tasks of bursts and commands, each of which has a timeout.
     pub racers: Mutex<Vec<madsim::task::JoinHandle<()>>>,
@@ -167,9 +202,14 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(plan: Plan, recorder: Arc<Recorder>, log_counts: Arc<LogCounts>) -> Arc<World> {
+    pub fn new(plan: Plan, recorder: Arc<Recorder>) -> Arc<World> {
         let machine = |host: usize| Machine {
             condition: Condition::Normal,
+            has_other_disk: false,
+            is_outsider: false,
+            damage: None,
+            awaits_answers_of: Vec::new(),
+            cluster_id_mismatches: 0,
             may_lose_wal_tail: false,
             member: None,
             member_role: Role::Member,
@@ -182,16 +222,14 @@ impl World {
             flags: BTreeMap::new(),
             served: BTreeMap::new(),
         };
-        let mut checker = Checker::new(&plan);
-        if recorder.is_verbose {
-            checker.history.keep_record();
-        }
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
             has_connections: super::plan::has_connections(&plan),
             connections: Connections::new(recorder.wheel.clone()),
-            checker: Mutex::new(checker),
-            log_counts,
+            cancellations: (0..plan.members).map(|_| Notify::new()).collect(),
+            checker: Mutex::new(Checker::new(&plan, recorder.is_verbose)),
+            checkers: Mutex::new(Checkers::new(Safety::default(), plan.drift_ppm())),
+            lineage: Mutex::default(),
             machines: Mutex::new((0..plan.members).map(machine).collect()),
             process_count: AtomicU64::new(0),
             liveness: Liveness::default(),
@@ -201,7 +239,7 @@ impl World {
             keyspace: Mutex::default(),
             tokens: Mutex::default(),
             dialers: OnceLock::new(),
-            observer: OnceLock::new(),
+            on_publication: OnceLock::new(),
             program: OnceLock::new(),
             racers: Mutex::default(),
             is_lost: AtomicBool::new(false),
@@ -320,7 +358,7 @@ impl World {
         self.recorder.event(0xb1, sim_process.number, &[u8::from(power)]);
         self.recorder.note(|| format!("{host} is killed (power failure: {power})"));
         sim_process.kill();
-        self.fabric.process_gone(host, sim_process.number, power);
+        self.process_gone(host, sim_process.number, power);
         if power {
             if disk.unsynced_bytes() > 0 {
                 self.recorder.fired(Fault::LostWrites);
@@ -332,14 +370,21 @@ impl World {
         }
     }
 
+    /// Tells the network and the checkers that a process has ended.
+    pub fn process_gone(&self, host: usize, number: u64, power: bool) {
+        self.fabric.process_gone(host, number, power);
+        lock(&self.recorder.coverage).on_exit(host);
+        lock(&self.checkers).time.iter_mut().for_each(|time| time.on_exit(host));
+    }
+
     /// Returns the number of process starts, not counting each machine's first.
     pub fn restarts(&self) -> u64 {
         self.process_count.load(Ordering::Relaxed).saturating_sub(self.plan.members as u64)
     }
 
-    /// Returns the number of terms that have committed entries.
+    /// Returns the number of leaders that the groups have had.
     pub fn elections(&self) -> u64 {
-        lock(&self.checker).terms()
+        lock(&self.checkers).safety.elections
     }
 
     pub fn violated(&self, rule: &'static str, detail: String) {

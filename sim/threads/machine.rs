@@ -3,6 +3,12 @@
 //! The product keeps its own locks. Before and after it takes one, and at a few other points, it calls `schedule`.
 //! shuttle runs all simulated threads on one real thread, whose locals hold the machine's state.
 
+use crate::isolation::lock;
+use quorate::kv::mvcc::Keyspace;
+use quorate_dst::checkers::Checkers;
+use quorate_dst::checkers::monitors::Monitors;
+use quorate_dst::checkers::steps::Inspection;
+use quorate_dst::coverage::Coverage;
 use quorate_dst::kit::invariants::catch_panic;
 use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::kit::trace::{fold, text};
@@ -13,12 +19,14 @@ use quorate_engine::io::{
     BoxFuture, BoxFutureRef, Clock, Connection, Entropy, Io, Listener, MemDisk, Mono, Net,
     TaskHandle, TaskKind, Tasks,
 };
+use quorate_engine::witness::StepWitness;
 use quorate_raft::types::prng::Prng;
+use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, poll_fn, ready};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::sync::oneshot;
 
@@ -86,7 +94,7 @@ pub async fn kill_threads() {
     drop(with(|state| std::mem::take(&mut state.timers)));
 }
 
-/// Inspects the idle member without letting time pass.
+/// Inspects the member without letting time pass.
 pub fn frozen<T>(inspect: impl FnOnce() -> T) -> T {
     quorate_raft::buggify::set_scheduler(None);
     let seen = inspect();
@@ -210,8 +218,15 @@ pub fn spawn(mut task: BoxFuture<()>) -> TaskHandle {
     handle
 }
 
-pub fn io(disk: &MemDisk, apply_threads: usize) -> Io {
-    let machine = Arc::new(Machine { apply_threads });
+/// Returns the `Io` of the process with this `number`, whose steps go to the run's `checkers`.
+pub fn io(
+    disk: &MemDisk,
+    number: u64,
+    apply_threads: usize,
+    checkers: &Arc<Mutex<Checkers>>,
+) -> Io {
+    let witnesses = [Box::new(witness(disk.clone(), number, checkers.clone())) as _];
+    let machine = Arc::new(Machine { apply_threads, witnesses });
     Io {
         disk: Arc::new(disk.clone()),
         clock: machine.clone(),
@@ -221,13 +236,36 @@ pub fn io(disk: &MemDisk, apply_threads: usize) -> Io {
     }
 }
 
+fn witness(disk: MemDisk, process: u64, checkers: Arc<Mutex<Checkers>>) -> StepWitness<Keyspace> {
+    let own = Mutex::new((Monitors::default(), Coverage::default()));
+    Box::new(move |step| {
+        let (monitors, coverage) = &mut *lock(&own);
+        let mut inspection = Inspection {
+            checkers: &mut lock(&checkers),
+            monitors,
+            coverage,
+            now_us: with(|state| state.now_ns / 1_000),
+            m: 0,
+            process,
+            disk: &disk,
+            damage: None,
+            is_wiped: false,
+        };
+        check(frozen(|| inspection.check(step).map(drop)));
+    })
+}
+
 struct Machine {
     apply_threads: usize,
+    witnesses: [Box<dyn Any + Send + Sync>; 1],
 }
 
 impl Tasks for Machine {
     fn spawn(&self, _: &'static str, _: TaskKind, task: BoxFuture<()>) -> TaskHandle {
         spawn(task)
+    }
+    fn witnesses(&self) -> &[Box<dyn Any + Send + Sync>] {
+        &self.witnesses
     }
     fn threads(&self) -> Threads {
         Threads { apply: self.apply_threads }

@@ -15,8 +15,9 @@ use quorate::kv::BootConfig;
 use quorate::kv::types::{Incarnation, Member, NodeId};
 use quorate::member::handle::RequestLimits;
 use quorate::member::start::{self, Running, StartConfig};
+use quorate_dst::checkers::Checkers;
 use quorate_dst::job::{Job, Outcome};
-use quorate_dst::kit::raft::Checked;
+use quorate_dst::kit::raft::{Checked, Safety};
 use quorate_dst::world::limits::with_small_limits;
 use quorate_dst::{broken, ensure};
 use quorate_engine::boot::Bootstrap;
@@ -24,7 +25,7 @@ use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Io, MemDisk, until};
 use quorate_engine::runtime::shared::ExitReason;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const STACK_BYTES: usize = 1 << 20;
@@ -117,7 +118,8 @@ pub fn self_check() {
 /// Runs the clients, stops the member, and checks what it has after a power failure.
 async fn serve(clients: Arc<Clients>, apply_threads: usize) -> Checked {
     let disk = MemDisk::new(clients.plan.seed);
-    let io = machine::io(&disk, apply_threads);
+    let checkers = Arc::new(Mutex::new(Checkers::new(Safety::default(), 0)));
+    let io = machine::io(&disk, 1, apply_threads, &checkers);
     let running = open(&io, &clients.plan).await;
     let threads = clients.spawn(&running.handle);
     // A third of the runs stop the member under the other clients' requests.
@@ -136,7 +138,7 @@ async fn serve(clients: Arc<Clients>, apply_threads: usize) -> Checked {
     for thread in threads {
         thread.finished().await;
     }
-    let restarted = open(&machine::io(&disk.fork(), 1), &clients.plan).await;
+    let restarted = open(&machine::io(&disk.fork(), 2, 1, &checkers), &clients.plan).await;
     for group in groups(&clients.plan) {
         clients.read(&restarted.handle.load(group).await.expect("the keyspace exists"))?;
     }
@@ -163,7 +165,6 @@ async fn open(io: &Io, plan: &Plan) -> Running {
         checkpoint_entries: plan.state_bounds().save_entries,
         progress_interval_ms: 600_000,
         expected: Default::default(),
-        observer: None,
     };
     let running = start::open(io, boot, config).await.expect("the member starts");
     for group in groups(plan) {

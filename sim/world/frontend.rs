@@ -1,8 +1,8 @@
 //! Stand-ins for the state that the API keeps in a member's process, and reads of its replicas.
 
 use crate::checkers::call::{Answer, CallId, LeaseRow};
-use crate::checkers::model::UserRows;
 use crate::checkers::monotonic_reads::MonotonicReads;
+use crate::checkers::views::leases_of;
 use crate::plan::Plan;
 use crate::plan::watch::WatchPlan;
 use crate::world::Live;
@@ -161,38 +161,13 @@ pub(crate) impl Live {
     }
 
     fn read_leases(&self, group: GroupId) -> Result<Vec<LeaseRow>, StorageError> {
-        let view = self.view(group).expect("the member has the group");
-        let mut all = Vec::new();
-        for info in view.leases()? {
-            let whole = view.lease(info.id, true)?;
-            all.push((info.id, info.ttl_seconds, whole.map(|l| l.keys).unwrap_or_default()));
-        }
-        all.sort();
-        Ok(all)
+        leases_of(&self.view(group).expect("the member has the group"))
     }
 
     /// Returns the revision, compact revision and alarms of the applied state.
     fn revisions_and_alarms(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
         let view = self.view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
-    }
-
-    fn users(&self, group: GroupId) -> UserRows {
-        let view = self.view(group).expect("the member has the group");
-        let auth = view.auth();
-        let users = auth.users().map(|(name, user)| {
-            (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
-        });
-        let roles = auth.roles().map(|name| {
-            let permissions = auth.permissions(name).expect("the role is listed");
-            UserRows::role(name, permissions.into_iter())
-        });
-        UserRows {
-            enabled: auth.is_enabled(),
-            revision: auth.revision(),
-            users: users.collect(),
-            roles: roles.collect(),
-        }
     }
 
     /// Returns the applied users and roles, or `None` if the member does not have the group.

@@ -47,6 +47,7 @@ use crate::checkers::auto_compaction::RevisionTimes;
 use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::history::History;
 use crate::checkers::history::proposals_of;
+use crate::checkers::views::Publication;
 use crate::checkers::watch::WatchCounts;
 use crate::describe;
 use crate::plan::auth::Credential;
@@ -67,6 +68,7 @@ use quorate::kv::types::command::{
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{ApiError, ClusterCommand, Command, Entry, GroupId, KeyRange};
 use quorate::kv::{Answer as CoreAnswer, AppliedBatch, BootConfig, Effect, KvEffect};
+use quorate_dst::checkers::steps::check_core_knows;
 use quorate_dst::ensure;
 use quorate_dst::faults::{Act, Fault};
 use quorate_dst::job::{Job, Outcome};
@@ -304,7 +306,7 @@ impl Application for Etcd {
                 "member {m} sent {response:?}, but has published events only up to {published:?}"
             );
             if let Reply::Alarm(_) = response.reply {
-                world.check_core_knows(m, group, *index)?;
+                check_core_knows(m, &world.live(m).member.core, group, *index)?;
             }
         }
         world.answered(m, id, result)
@@ -337,7 +339,7 @@ impl Application for Etcd {
         if matches!(answer, Answer::Failed { never: false, .. }) {
             client.try_again(open.group, &open.call);
         }
-        etcd.history.full_disk = world.chaos.has_filled_disk;
+        etcd.history.full_disk_until_us = world.checkers.short_of_space_until_us(None);
         etcd.history.end(world.now_us, id, answer)
     }
 
@@ -407,6 +409,10 @@ impl Application for Etcd {
             }
             Effect::Report(Event::Raft(group, Note::TransferStarted { to })) => {
                 world.app.leases.lease_restarts.on_transfer(group, to);
+                return Ok(Some(effect));
+            }
+            Effect::View { group, applied, ref view } => {
+                world.check_publication(&Publication { m, group, index: applied, view })?;
                 return Ok(Some(effect));
             }
             Effect::Wake(group) => world.pump_group(m, group)?,
@@ -486,7 +492,7 @@ impl Application for Etcd {
         if live.applier().machine(group).is_some_and(|it| it.buffered_keys() > 0) {
             world.report.coverage.reached("keys-buffered");
         }
-        world.compare_replica(m, group, index)?;
+        world.sample_hash_kv(m, group, index)?;
         world.check_quota(m)?;
         world.check_data_version(m, group)?;
         world.check_expansion(m, batch, took_steps)
@@ -544,7 +550,8 @@ impl Application for Etcd {
     }
 
     fn accepts_probes(&self) -> bool {
-        !self.plan.auth.on && !self.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt)
+        let root = self.history.model(GroupId::ROOT);
+        !root.users().is_enabled() && !root.has_alarm(AlarmKind::Corrupt)
     }
     fn timers_left(&self, group: GroupId) -> (usize, i64) {
         self.history.model(group).leases_left()

@@ -14,6 +14,7 @@ use quorate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use quorate::kv::types::{Command, GroupId, KeyRange};
+use quorate_dst::Fault;
 use quorate_dst::kit::progress::Work;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::world::live_member::CLUSTER;
@@ -32,17 +33,18 @@ pub(crate) impl World {
     /// full quota of writes at the same time. Tombstones need an allowance because a delete uses
     /// space before it frees any.
     ///
-    /// The check ends once the `freeze-all` fault has paused all members. Requests then time out but
+    /// Each pause of all members (`freeze-all`) allows those writes once more. They then time out but
     /// stay in the Raft logs, where no member counts them against the quota.
     fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.app.plan;
-        if plan.quota_bytes == 0 || self.chaos.frozen_until_us > 0 {
+        if plan.quota_bytes == 0 {
             return Ok(());
         }
         let keys = plan.hot_keys + plan.cold_keys;
         let tombstones = keys * (plan.key_stem_bytes as u64 + 200) * 4;
         let groups = plan.groups + 2;
-        let others = plan.quota_bytes * self.slots.len() as u64;
+        let freezes = self.report.faults.0.get(&Fault::FreezeAll).map_or(0, |it| it.fired);
+        let others = plan.quota_bytes * self.slots.len() as u64 * (1 + freezes);
         let bound = plan.quota_bytes + others + groups * (EMPTY_BYTES + tombstones);
         let corrupt = u64::from(is_corrupted("over-quota")) << 40;
         let held = self.live(m).applier().pressure().in_use_bytes + corrupt;
@@ -73,8 +75,7 @@ pub(crate) impl World {
     /// Frees space as an operator would after reaching the quota, and checks that the cluster
     /// accepts writes again.
     fn free_space(&mut self) -> Checked {
-        // With auth enabled, the client may not be allowed to delete all keys.
-        if self.plan.quota_bytes == 0 || self.app.plan.auth.on {
+        if self.plan.quota_bytes == 0 {
             return Ok(());
         }
         let corrupt = |w: &World, group| w.app.history.model(group).has_alarm(AlarmKind::Corrupt);
@@ -154,9 +155,10 @@ pub(crate) impl World {
         waited.or_fail(rule!("alarm-stays"), &goal)
     }
 
-    /// Checks that the group accepts a put. Does nothing if the group still has an alarm.
+    /// Checks that the group accepts a put. Does nothing if it still has an alarm, or may deny the put.
     fn check_accepts_put(&mut self, group: GroupId) -> Checked {
-        if !self.app.history.model(group).alarms().is_empty() {
+        let model = self.app.history.model(group);
+        if !model.alarms().is_empty() || model.users().is_enabled() {
             return Ok(());
         }
         let key = Bytes::from_static(b"room");

@@ -6,7 +6,6 @@
 //! first leave some keys without a good copy, until one member's pages can be read again.
 
 use crate::checkers::call::Call;
-use crate::plan::OpKind;
 use crate::world::World;
 use crate::world::methods::*;
 use bytes::Bytes;
@@ -27,6 +26,8 @@ use quorate_raft::types::prng::Prng;
 use std::ops::Range;
 
 pub(super) const KEYS: usize = 54;
+/// A smaller quota may not hold those keys beside the workload's.
+const NEEDED_BYTES: u64 = 8 << 20;
 
 /// Returns a key of which two fill a leaf, so that a few dozen need many inner pages.
 pub(super) fn key(n: usize) -> Bytes {
@@ -36,13 +37,14 @@ pub(super) fn key(n: usize) -> Bytes {
 #[easy_ext::ext(RangeDamageExt)]
 pub(crate) impl World {
     fn damage_every_replica(&mut self) -> Checked {
-        let may_refuse_writes = self.plan.quota_bytes > 0 || self.app.plan.ops[&OpKind::Alarm] > 0;
-        if !self.plan.on(Fault::RangeDamage) || may_refuse_writes {
+        if !self.plan.on(Fault::RangeDamage) {
             return Ok(());
         }
         let (mut rng, groups) = (self.plan.stream("range-damage-places"), self.groups());
         let group = groups[rng.below(groups.len() as u64) as usize];
-        if self.range_sources(group).len() < 2 {
+        let has_alarm = !self.app.history.model(group).alarms().is_empty();
+        let may_reach_quota = (1..NEEDED_BYTES).contains(&self.plan.quota_bytes);
+        if self.range_sources(group).len() < 2 || has_alarm || may_reach_quota {
             return Ok(());
         }
         (0..KEYS).try_for_each(|n| self.put_and_wait(group, key(n)))?;

@@ -274,7 +274,7 @@ pub(crate) impl World {
         trim_logs(self)?;
         self.slots[m].install_stalled_until_us = 0;
         if let Some(live) = &self.slots[leader].live
-            && let Some(index) = live.pinned.get(&group).map(|it| it.next())
+            && let Some(index) = live.monitors.pinned.get(&group).map(|it| it.next())
             && let Some((path, data)) = live.member.log.wal.location_of(group, index)
         {
             self.slots[leader].disk.flip_bit(path, 8 * data.start);

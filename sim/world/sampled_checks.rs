@@ -6,6 +6,7 @@ use super::World;
 use crate::checkers::auto_compaction;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::Model;
+use crate::checkers::views::Publication;
 use crate::plan::{MS, SECOND, everything};
 use crate::world::methods::*;
 use quorate::kv::compactor::{Progress, Retention};
@@ -17,8 +18,6 @@ use quorate_dst::kit::raft::Checked;
 use quorate_dst::{ensure, rule};
 use std::collections::BTreeMap;
 
-/// A replica is compared with the reference model once per this many applied log entries.
-const REPLICA_ONE_IN: u64 = 32;
 /// The replicas' HashKV results are compared once per this many applied log entries. The interval
 /// is long because HashKV reads all data.
 const HASH_KV_ONE_IN: u64 = 192;
@@ -32,49 +31,24 @@ pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
 #[easy_ext::ext(SampledChecksExt)]
 pub(crate) impl World {
-    /// Compares a replica's leases, alarms, revisions and users with the reference model. Does so
-    /// only for a sample of log indexes, and only if the replica has applied everything committed.
-    fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
-        // Make no extra reads from a disk that is damaged or about to fail.
-        let slot = &self.slots[m];
-        if slot.damaged.is_some() || slot.armed_disk_fault.is_some() {
-            return Ok(());
+    /// Returns whether a check may read from member `m`'s disk, which is neither damaged nor about to fail.
+    fn is_readable(&self, m: usize) -> bool {
+        self.slots[m].damaged.is_none() && self.slots[m].armed_disk_fault.is_none()
+    }
+
+    fn check_publication(&self, publication: &Publication<'_>) -> Checked {
+        let Publication { m, group, .. } = *publication;
+        let committed = self.checkers.safety.committed_index(group);
+        match self.is_readable(m) && committed > LogIndex::ZERO {
+            true => publication.check(self.app.history.model(group), committed),
+            false => Ok(()),
         }
-        let spread = index.0.wrapping_add(group.0 * 7);
-        if spread.is_multiple_of(HASH_KV_ONE_IN) {
-            self.compare_hash_kv(m, group)?;
-        }
-        if !spread.is_multiple_of(REPLICA_ONE_IN)
-            || index != self.checkers.safety.committed_index(group)
-        {
-            return Ok(());
-        }
-        self.report.count("replicas", 1);
-        let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
-        let model = self.app.history.model(group);
-        let leases = live.leases(group);
-        ensure!(
-            leases == model.leases(),
-            "replica-leases",
-            "member {m} group {group} has the wrong leases at index {index}{}",
-            contrast(("found", &leases), ("expected", &model.leases()))
-        );
-        let numbers = live.revisions_and_alarms(group);
-        let expected = (model.revision(), model.compacted(), model.alarms());
-        ensure!(
-            numbers == expected,
-            "replica-content",
-            "member {m} group {group} at {index}: (revision, compacted, alarms) {numbers:?}, \
-             expected {expected:?}"
-        );
-        let (users, expected) = (live.users(group), model.users().rows());
-        ensure!(
-            users == expected,
-            "replica-content",
-            "member {m} group {group} has the wrong users or roles at index {index}{}",
-            contrast(("found", &users), ("expected", &expected))
-        );
-        Ok(())
+    }
+
+    /// Compares the replica's HashKV with the other members', for a sample of log indexes.
+    fn sample_hash_kv(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
+        let is_sampled = index.0.wrapping_add(group.0 * 7).is_multiple_of(HASH_KV_ONE_IN);
+        if is_sampled && self.is_readable(m) { self.compare_hash_kv(m, group) } else { Ok(()) }
     }
 
     fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {

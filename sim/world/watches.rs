@@ -138,6 +138,9 @@ fn woken(waker: &Notify) -> bool {
     notified.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
 }
 
+/// A removed member that too few peers are left to confirm exits after a minute. Its watchers then move.
+const REMOVED_EXIT_US: u64 = 61 * crate::plan::SECOND;
+
 #[easy_ext::ext(WatchesExt)]
 pub(crate) impl World {
     fn start_watching(&mut self) {
@@ -588,18 +591,19 @@ pub(crate) impl World {
     fn watchers_catch_up(&mut self) -> Checked {
         let all = |world: &mut World| {
             let (groups, history) = (world.groups(), &world.app.history);
-            let lingers = |m: &usize| world.is_removed(*m) && world.slots[*m].live.is_some();
-            let lingering = Vec::from_iter((0..world.slots.len()).filter(lingers));
 
-            // Watchers of a destroyed group, or at a removed member, receive nothing more.
-            let watchers = world.app.watching.watchers.iter_mut();
+            // Watchers of a destroyed group receive nothing more.
             let mut living =
-                watchers.filter(|w| groups.contains(&w.group) && !lingering.contains(&w.member));
+                world.app.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
             living.all(|w| w.is_current(history.model(w.group))) && !is_corrupted("watch-stalled")
         };
         let count = |it: WatchCounts| (it.events, it.compacted);
         let mut heard = count(self.app.watching.heard);
+        let exit_us = self.now_us + REMOVED_EXIT_US;
         let waited = self.wait(None, &mut |world, progress| {
+            if world.up().into_iter().any(|m| world.is_removed(m)) {
+                progress.await_timer(exit_us);
+            }
             if std::mem::replace(&mut heard, count(world.app.watching.heard)) != heard {
                 progress.advance(Work("watch events", None, None));
             }

@@ -15,7 +15,6 @@ use crate::member::observer;
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
 use quorate_engine::apply::policy::CheckpointPolicy;
-use quorate_engine::apply::snapshots::InstallStep;
 use quorate_engine::io::{Mono, TaskHandle, TaskKind};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::repair::RepairEvent;
@@ -27,7 +26,7 @@ use quorate_kv::codec::command::decode_proposal;
 use quorate_kv::mvcc::is_simple_write;
 use quorate_kv::mvcc::{Keyspace, KeyspaceView};
 use quorate_kv::types::keyspace::keyspace_id;
-use quorate_kv::types::{AnyCommand, Entry, EntryKind, GroupId, KeyspaceInfo, limits};
+use quorate_kv::types::{AnyCommand, EntryKind, GroupId, KeyspaceInfo, limits};
 use quorate_kv::{Action, Applier, Counting, KvAction, KvEffect, Request};
 use quorate_raft::buggify;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,16 +35,6 @@ use tokio::sync::{Notify, Semaphore};
 
 /// Compressing a value of this size takes about as long as waking a thread.
 const QUICK_BYTES_MAX: usize = 16 << 10;
-
-/// A hook that observes a running member. Its methods must not block.
-pub trait Observer: Send + Sync {
-    /// Called with committed entries just before they are applied, so before any client or reader
-    /// can see their results.
-    fn applying(&self, group: GroupId, entries: &[Entry]);
-
-    /// Called with each step of receiving a Raft snapshot.
-    fn installing(&self, _step: &InstallStep) {}
-}
 
 /// Maximum number of threads for long reads. A smaller machine gives them half of its cores.
 const READ_THREADS_MAX: usize = 8;
@@ -92,7 +81,6 @@ impl KvFrontend {
             computing: Semaphore::new(computing_max(1)),
             metrics: Metrics::default(),
             logger,
-            observer: None,
         }
     }
 }
@@ -193,6 +181,10 @@ impl Frontend for KvFrontend {
             && slot.limiter.as_ref().is_some_and(|limiter| limiter.has_no_debt(now))
     }
 
+    fn is_behind_its_clients(slot: &GroupSlot) -> bool {
+        super::service::is_behind_relayed(slot)
+    }
+
     fn on_view(slot: &KeyspaceSlot, view: &KeyspaceView) {
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
         slot.auth_changes.publish(view.auth());
@@ -231,9 +223,6 @@ impl Frontend for KvFrontend {
 
     fn inspect(shared: &Shared, job: &ApplyJob) {
         shared.frontend.long_commands.begin_step(job);
-        if let Some(observer) = &shared.frontend.observer {
-            observer.applying(job.group, &job.entries);
-        }
     }
 
     /// Tells the keyspace which values its events need, because a previous value costs a lookup, and

@@ -38,7 +38,6 @@ pub mod watches;
 pub(crate) mod tests;
 
 pub(crate) use failover::LEADERLESS_ELECTIONS;
-pub use frontend::Observer;
 #[cfg(feature = "inside")]
 pub use growth::admits_rewrites;
 pub use quorate_backup::restore;
@@ -110,7 +109,6 @@ pub struct KvFrontend {
     pub computing: Semaphore,
     pub metrics: Metrics,
     pub logger: EventLogger,
-    pub observer: Option<Arc<dyn Observer>>,
 }
 
 /// The etcd server's state for one keyspace that is in memory.

@@ -146,10 +146,6 @@ fn report_event(shared: &Shared, event: Event) {
 
 /// Records a step of receiving a Raft snapshot.
 fn record_install_step(shared: &Shared, step: &InstallStep) {
-    if let Some(observer) = &shared.frontend.observer {
-        observer.installing(step);
-    }
-
     let metrics = &shared.frontend.metrics;
     let now = shared.io.clock.now();
     match step {

@@ -4,7 +4,7 @@
 //!
 //! The answers are hints. A wrong one can delay a request, but makes no response wrong.
 
-use super::NodeHandle;
+use super::{GroupSlot, NodeHandle};
 use quorate_engine::io::{Mono, until};
 use quorate_engine::types::health::{Resource, Symptom};
 use quorate_engine::types::version::ClusterVersion;
@@ -57,6 +57,21 @@ pub(super) struct Relayed {
     revision: AtomicI64,
     /// The member that has applied `index`.
     source: AtomicU64,
+}
+
+pub(super) fn is_behind_relayed(slot: &GroupSlot) -> bool {
+    let Relayed { index, revision, .. } = &slot.frontend.relayed;
+    if index.load(Ordering::Acquire) > slot.applied().0 {
+        return true;
+    }
+
+    let relayed = revision.load(Ordering::Acquire);
+    let is_behind = relayed > 0 && relayed > slot.view().revision();
+    if relayed > 0 && !is_behind {
+        // Later requests then need not take the view.
+        _ = revision.compare_exchange(relayed, 0, Ordering::AcqRel, Ordering::Relaxed);
+    }
+    is_behind
 }
 
 impl NodeHandle {
@@ -223,18 +238,7 @@ impl NodeHandle {
 
     /// Returns whether this member has passed on a newer state than its replica has.
     pub(crate) fn is_behind_relayed(&self) -> bool {
-        let Relayed { index, revision, .. } = &self.slot.frontend.relayed;
-        if index.load(Ordering::Acquire) > self.slot.applied().0 {
-            return true;
-        }
-
-        let relayed = revision.load(Ordering::Acquire);
-        let is_behind = relayed > 0 && relayed > self.revision();
-        if relayed > 0 && !is_behind {
-            // Later requests then need not take the view.
-            _ = revision.compare_exchange(relayed, 0, Ordering::AcqRel, Ordering::Relaxed);
-        }
-        is_behind
+        is_behind_relayed(&self.slot)
     }
 
     /// Waits while `is_behind_relayed` holds, for at most a request timeout.

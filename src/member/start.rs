@@ -8,7 +8,7 @@
 use super::frontend::computing_max;
 use super::handle::RequestLimits;
 use super::lost_writes::{self, LostWrites};
-use super::{KvFrontend, NodeHandle, Observer, initial_state};
+use super::{KvFrontend, NodeHandle, initial_state};
 use crate::telemetry::logger::{EventLogger, SlowThresholds};
 use quorate_engine::io::{BoxFutureRef, Clock, Io};
 use quorate_engine::runtime::shared::ExitReason;
@@ -16,7 +16,7 @@ use quorate_engine::runtime::{OpenError, PeerConfig};
 use quorate_engine::types::version::QUORATE_VERSION;
 use quorate_engine::{boot, runtime};
 use quorate_kv::BootConfig;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use tokio::sync::Semaphore;
 
 /// The settings for starting a member that are not in `BootConfig`.
@@ -36,8 +36,6 @@ pub struct StartConfig {
     pub progress_interval_ms: u64,
     /// Thresholds above which operations are logged as slow.
     pub expected: SlowThresholds,
-    /// A hook that sees entries before they are applied. `None` in production.
-    pub observer: Option<Arc<dyn Observer>>,
 }
 
 /// Opens the data directory, listens for peers and starts the member's tasks.
@@ -86,7 +84,6 @@ async fn opening(
 
     let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
     let frontend = KvFrontend {
-        observer: config.observer,
         initial_state: fingerprint,
         lost_writes: Mutex::new(Some(lost_writes)),
         eviction_delay_ms,

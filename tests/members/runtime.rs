@@ -40,7 +40,6 @@ async fn started(disk: &MemDisk, boot: BootConfig) -> (Io, Running) {
         checkpoint_entries: 10_000,
         progress_interval_ms: 600_000,
         expected: Default::default(),
-        observer: None,
     };
     let running = start::open(&io, boot, config).await.unwrap();
     (io, running)

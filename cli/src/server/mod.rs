@@ -271,7 +271,6 @@ fn start_config(config: &Config) -> StartConfig {
             apply: Duration::from_millis(config.warning_apply_ms),
             request: Duration::from_millis(config.warning_request_ms),
         },
-        observer: None,
     }
 }
 

@@ -15,11 +15,11 @@ use crate::faults::Counters;
 use crate::kit::SECOND;
 use crate::kit::seed::at;
 use crate::kit::trace::hash_bytes;
-use quorate_engine::types::{ConfState, GroupId, LogIndex, Term};
+use quorate_engine::types::{GroupId, LogIndex, Term};
 use quorate_raft::probes::{self, probe};
-use quorate_raft::{PeerState, Role};
+use quorate_raft::{PeerState, Role, Status};
 use quorate_storage::types::map::Map;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 
 /// Names of the rare code paths ("probes") that the simulator marks itself. In a long run, some
@@ -149,27 +149,30 @@ pub struct CoverageSample {
     /// Bit flags for receiving a snapshot, transferring leadership, and sending a snapshot to a
     /// peer.
     pub phases: u16,
+    /// Bit flags for a joint configuration, and for learners.
     pub conf: u8,
 }
 
-pub fn role(role: Role) -> u8 {
-    match role {
-        Role::Follower => 0,
-        Role::Leader => 2,
-        _ => 1,
+impl CoverageSample {
+    pub fn of(status: &Status, is_fetching: bool) -> CoverageSample {
+        let is_sending = status.progress.iter().any(|peer| peer.state == PeerState::Snapshot);
+        CoverageSample {
+            up: true,
+            role: match status.role {
+                Role::Follower => 0,
+                Role::Leader => 2,
+                _ => 1,
+            },
+            term: status.term,
+            last: status.last,
+            commit: status.commit,
+            phases: u16::from(is_fetching)
+                | u16::from(!status.transferee.is_none()) << 1
+                | u16::from(is_sending) << 2,
+            conf: u8::from(status.conf.is_joint())
+                | u8::from(!status.conf.learners.is_empty()) << 1,
+        }
     }
-}
-
-pub fn peer_phase(state: PeerState) -> u16 {
-    match state {
-        PeerState::Snapshot => 1 << 2,
-        PeerState::Probe | PeerState::Replicate => 0,
-    }
-}
-
-/// Encodes in two bits whether the configuration is joint and whether it has learners.
-pub fn conf_kind(conf: &ConfState) -> u8 {
-    u8::from(conf.is_joint()) | u8::from(!conf.learners.is_empty()) << 1
 }
 
 /// The product's probes begin with one of these. Any other is an application's.
@@ -189,6 +192,11 @@ pub const AREAS: [&str; 11] = [
 /// For this long, what happens counts as part of the recovery from a fault.
 const RECOVERY_US: u64 = 3 * SECOND;
 
+/// A probe is rare in a run until that has reached it this often.
+const RARE_COUNT_MAX: u64 = 4;
+/// A rare probe is paired with this many earlier ones at most.
+const PARTNERS_MAX: usize = 4;
+
 /// The kinds of things that a run can be the first to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
@@ -198,6 +206,8 @@ pub enum Kind {
     /// A probe soon after a fault, or three faults in a row.
     Order,
     State,
+    /// Two rare probes that one pending request has met.
+    Pair,
 }
 
 /// A moment of a run at which another run can branch from it.
@@ -205,6 +215,8 @@ pub enum Kind {
 pub struct Mark {
     pub at_us: u64,
     pub member: Option<usize>,
+    /// The member with the oldest pending request, if any has one.
+    pub waiting: Option<usize>,
 }
 
 /// What a run has reached, as hashes. Each has one of the moments at which it did, unless all of them
@@ -235,6 +247,12 @@ pub struct Coverage {
     last_faults: ([u64; 2], u64),
     /// By the hash of a probe: its name, its kind and how often it was reached.
     counts: Map<u64, (&'static str, Kind, u64)>,
+    /// Encodes the faults that are active.
+    pub active_faults: u64,
+    /// When each pending request began, by its member and token.
+    requests: BTreeMap<(usize, u64), u64>,
+    /// The latest rare probes, with their times.
+    rare: VecDeque<(u64, u64)>,
 }
 
 impl Coverage {
@@ -258,6 +276,12 @@ impl Coverage {
         probe(name);
     }
 
+    /// Like `collect`, for a tier that does not set `mark` before each step of member `m`.
+    pub fn collect_at(&mut self, now_us: u64, m: usize) {
+        self.mark = self.mark.map(|_| Mark { at_us: now_us, member: Some(m), waiting: None });
+        self.collect(now_us);
+    }
+
     /// Records the probes that were reached since the last call.
     pub fn collect(&mut self, now_us: u64) {
         if self.is_collecting {
@@ -269,16 +293,52 @@ impl Coverage {
                 (name, if is_built_in(name) { Kind::Probe } else { Kind::UserProbe }, 0)
             });
             *count += 1;
-            let mark = self.features.entry((*kind, hash)).or_default();
+            let (kind, count) = (*kind, *count);
+            if count <= RARE_COUNT_MAX {
+                self.add_pairs(hash, now_us);
+            }
+
+            let mark = self.features.entry((kind, hash)).or_default();
             // Reservoir sampling. A state machine repeats itself on each replica and at each replay,
             // so its first time is kept.
-            if mark.is_none() || *kind == Kind::Probe && at(hash, now_us).is_multiple_of(*count) {
+            if mark.is_none() || kind == Kind::Probe && at(hash, now_us).is_multiple_of(count) {
                 *mark = self.mark.or(*mark);
             }
             let ([_, fault], until_us) = self.last_faults;
             if now_us < until_us {
                 self.add(Kind::Order, at(fault, hash));
             }
+        }
+    }
+
+    /// Pairs a rare probe with those that the oldest pending request has met before.
+    fn add_pairs(&mut self, hash: u64, now_us: u64) {
+        let oldest = self.requests.iter().map(|((member, _), at_us)| (*at_us, *member)).min();
+        if let Some((began_us, member)) = oldest {
+            self.mark.iter_mut().for_each(|mark| mark.waiting = Some(member));
+            for (other, _) in self.rare.iter().filter(|it| it.0 != hash && it.1 >= began_us) {
+                self.features.entry((Kind::Pair, at(*other, hash))).or_insert(self.mark);
+            }
+        }
+
+        self.rare.retain(|(other, _)| *other != hash);
+        self.rare.truncate(PARTNERS_MAX - 1);
+        self.rare.push_front((hash, now_us));
+    }
+
+    pub fn on_request(&mut self, m: usize, token: u64, now_us: u64) {
+        self.requests.insert((m, token), now_us);
+    }
+
+    pub fn on_request_ended(&mut self, m: usize, token: u64) {
+        self.requests.remove(&(m, token));
+    }
+
+    /// Records that the process of member `m` has ended.
+    pub fn on_exit(&mut self, m: usize) {
+        self.requests.retain(|(member, _), _| *member != m);
+        for group in Vec::from_iter(self.samples.keys().copied()) {
+            self.step(group, m, CoverageSample::default());
         }
     }
 
@@ -292,21 +352,10 @@ impl Coverage {
         self.features.entry((kind, hash)).or_insert(self.mark);
     }
 
-    pub fn has_changed(&self, group: GroupId, m: usize, sample: CoverageSample) -> bool {
-        self.samples.get(&group).and_then(|samples| samples.get(m)) != Some(&sample)
-    }
-
-    /// Records the state of member `m` after a step. `faults` encodes the faults that are active.
-    pub fn step(
-        &mut self,
-        group: GroupId,
-        m: usize,
-        members: usize,
-        sample: CoverageSample,
-        faults: u64,
-    ) {
+    /// Records the state of member `m` after a step.
+    pub fn step(&mut self, group: GroupId, m: usize, sample: CoverageSample) {
         let samples = self.samples.entry(group).or_default();
-        samples.resize(members.max(samples.len()), CoverageSample::default());
+        samples.resize(samples.len().max(m + 1), CoverageSample::default());
         if samples[m] == sample {
             return;
         }
@@ -329,7 +378,7 @@ impl Coverage {
             .collect();
         // Sort, so that the state does not depend on the order of the members.
         words.sort_unstable();
-        let mut hash = faults;
+        let mut hash = self.active_faults;
         for word in words {
             hash = at(hash, word);
         }

@@ -149,6 +149,7 @@ impl Nemesis {
                 Act::HoldMessage { from: member, to: other, draw: c }
             }
             Fault::HeldMessage => Act::HoldMessage { from: other, to: member, draw: c },
+            Fault::Cancel => Act::Cancel { member },
             Fault::HeldWorker => Act::HoldWorker { member, draw: c },
             Fault::OperatorStep => Act::Operate { member, draw: c },
             Fault::Ring => Act::Ring,

@@ -97,6 +97,8 @@ pub mod transport;
 #[doc(hidden)]
 pub mod types;
 #[doc(hidden)]
+pub mod witness;
+#[doc(hidden)]
 pub mod workers;
 
 #[doc(hidden)]

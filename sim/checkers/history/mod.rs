@@ -109,9 +109,8 @@ pub struct History {
     /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
     /// alarm is committed.
     pub quota: bool,
-    /// Whether any member's disk has been full during the run. If so, any write may be rejected for
-    /// lack of space, even without a NOSPACE alarm.
-    pub full_disk: bool,
+    /// Until when a member has lacked disk space, if one has. A call that began earlier may be refused.
+    pub full_disk_until_us: Option<u64>,
     /// All calls and responses, recorded only in runs that use the black-box linearizability
     /// checker.
     record: Option<Record>,
@@ -378,7 +377,7 @@ impl History {
         }
         if let Answer::Failed { error, never } = &answer {
             self.failed += 1;
-            let quota = (self.quota, self.full_disk);
+            let quota = (self.quota, self.full_disk_until_us >= Some(open.started_us));
             let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
             return keyspace.failed(&open, error, *never, quota);
         }

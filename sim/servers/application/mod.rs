@@ -159,6 +159,7 @@ impl Application {
             return Ok(());
         }
         lock(&self.known).damaged = Some(host);
+        lock(&client.world.checkers).safety.may_diverge = true;
         while !lock(&self.known).is_refusing {
             self.orders.give(host, Order::Damage);
             self.orders.give(client.any_host(), Order::Call(GROUPS[0]));

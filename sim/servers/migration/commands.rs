@@ -280,7 +280,7 @@ impl Scenario {
             source.kill(host, true);
             disk.crash();
             source.with(host, |machine| {
-                machine.disk = disk;
+                machine.exchange_disk(disk);
                 if is_replaced {
                     machine.disk = MemDisk::new(self.draw(u64::MAX));
                     machine.flags.insert("initial-cluster-token", "replacement".into());

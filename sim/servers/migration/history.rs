@@ -23,6 +23,8 @@ pub struct History {
     /// acknowledged for a write.
     pub newest: i64,
     pub acknowledged_by_follower: i64,
+    /// The newest revision that each side has served from a history of its own.
+    pub newest_of: [i64; 3],
     /// The highest revision that a client or a promotion may have compacted at.
     pub compacted: i64,
     /// The revisions that each requested promotion would skip.
@@ -43,6 +45,7 @@ impl History {
     /// Records that the sides may differ after `revision`. Everything up to it is still checked.
     pub fn split_after(&mut self, revision: i64) {
         self.last_shared = Some(self.last_shared.map_or(revision, |it| it.min(revision)));
+        self.expired.retain(|_, (_, deleted_in)| *deleted_in <= revision);
     }
 
     fn is_shared(&self, revision: i64) -> bool {
@@ -127,11 +130,6 @@ impl History {
 
     /// Records that the lease of `key` was granted or renewed, and must last until `until_us`.
     pub fn promise(&mut self, key: &Bytes, until_us: u64) -> Checked {
-        // A side may renew a lease that the other one has ended.
-        if self.last_shared.is_some() {
-            return Ok(());
-        }
-
         let promised_us = self.promised_us.entry(key.clone()).or_default();
         *promised_us = until_us.max(*promised_us);
         self.check_lease(key)

@@ -128,10 +128,10 @@ pub async fn run(worlds: Vec<Arc<World>>) -> Checked {
         rng,
     });
     let bridge = Arc::new(Bridge { source, is_etcd, jitter_us, state, hold: Default::default() });
-    let applied = Arc::<monitor::Applied>::default();
+    let applied = Arc::<tokio::sync::Notify>::default();
     let mut clients = Vec::new();
     for (side, world) in worlds.iter().enumerate() {
-        world.observer.get_or_init(|| applied.clone());
+        world.on_publication.get_or_init(|| applied.clone());
         clients.push(Client::with_timeout(world.clone(), &format!("migration-{side}"), 8 * SECOND));
         if side != SOURCE {
             prepare_follower(world, side, &bridge);
@@ -256,6 +256,14 @@ impl Scenario {
     /// lifted its fence, both may take writes, and a client may get either side's state.
     fn has_one_history(&self) -> bool {
         !self.is_source_restored.load(Relaxed) && !self.is_disarmed.load(Relaxed)
+    }
+
+    /// Returns whether `side` answers from its own state, which never goes back.
+    fn has_own_history(&self, side: usize) -> bool {
+        match side {
+            SOURCE => !self.is_source_restored.load(Relaxed),
+            _ => self.has_taken_over(side),
+        }
     }
 
     /// Reports a violation of a check that compares the sides' current states.

@@ -8,24 +8,13 @@ use crate::isolation::lock;
 use quorate::kv::mvcc::KeyspaceView;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::migration::{Migration, Stage};
-use quorate::kv::types::{Entry, GroupId, LeaseId, LogIndex};
-use quorate::member::Observer;
+use quorate::kv::types::{LeaseId, LogIndex};
 use quorate_dst::kit::raft::Checked;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Notify;
-
-/// Wakes the monitor, which runs once the entries are applied, and before any response arrives.
-#[derive(Default)]
-pub struct Applied(Notify);
-
-impl Observer for Applied {
-    fn applying(&self, _: GroupId, _: &[Entry]) {
-        self.0.notify_one();
-    }
-}
 
 /// The newest state that any replica of one side has had.
 #[derive(Clone, Debug, Default)]
@@ -71,9 +60,10 @@ impl Scenario {
         self.followers().find(|side| self.has_taken_over(*side))
     }
 
-    pub(super) async fn run_monitor(self: Arc<Scenario>, applied: Arc<Applied>) -> Checked {
+    /// Runs after each publication, before any response arrives.
+    pub(super) async fn run_monitor(self: Arc<Scenario>, applied: Arc<Notify>) -> Checked {
         loop {
-            applied.0.notified().await;
+            applied.notified().await;
             let fences = lock(&self.newest)[SOURCE].fences.clone();
             for side in 0..self.clients.len() {
                 let before = self.stage(side);

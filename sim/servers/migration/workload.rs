@@ -44,6 +44,7 @@ impl Scenario {
     /// Sends a call to a random member of `side`.
     pub(super) async fn send(&self, side: usize, call: Call) -> Result<Response, Status> {
         let (client, host) = (&self.clients[side], self.clients[side].any_host());
+        let is_own = self.has_own_history(side);
         let answer = client.attempt(perform(self.channel(side, host), call.clone())).await;
         let revision = answer.as_ref().ok().and_then(Response::header).map(|it| it.revision);
         self.recorder().event(0xe8, revision.unwrap_or(0) as u64, &[side as u8, host as u8]);
@@ -53,6 +54,9 @@ impl Scenario {
         });
         let mut history = lock(&self.history);
         history.newest = history.newest.max(revision.unwrap_or(0));
+        if is_own {
+            history.newest_of[side] = history.newest_of[side].max(revision.unwrap_or(0));
+        }
         if side == FOLLOWER && matches!(call, Call::Write(_)) {
             history.acknowledged_by_follower =
                 history.acknowledged_by_follower.max(revision.unwrap_or(0));
@@ -149,7 +153,8 @@ impl Scenario {
         let (call, epoch) = (self.draw_call(id, is_reader), self.epoch.load(Relaxed));
         lock(&self.history).record.begin(id, GroupId::ROOT, &call);
         let side = if is_reader { self.reading_side() } else { self.writing_side() };
-        let seen = lock(&self.history).newest;
+        let seen_anywhere = lock(&self.history).newest;
+        let seen_here = lock(&self.history).newest_of[side];
         let answer = match self.send(side, call.clone()).await {
             Ok(response) => answer_of(response),
             Err(status) => match super::refusal(&status) {
@@ -157,12 +162,13 @@ impl Scenario {
                 None => return Ok(()),
             },
         };
-        if let Answer::Range { revision, .. } = answer
-            && self.has_one_history()
-            && !self.is_source_lost()
-        {
+        let seen = match self.has_one_history() && !self.is_source_lost() {
+            true => Some(seen_anywhere),
+            false => self.has_own_history(side).then_some(seen_here),
+        };
+        if let (Answer::Range { revision, .. }, Some(seen)) = (&answer, seen) {
             ensure!(
-                revision >= seen,
+                *revision >= seen,
                 "linearizable-read",
                 "side {side} serves revision {revision}, after a client has seen {seen}"
             );
@@ -219,11 +225,13 @@ impl Scenario {
             let client = &self.clients[FOLLOWER];
             let mut locks = LockClient::new(self.channel(FOLLOWER, client.any_host()));
             let request = LockRequest { name: "lock".into(), lease: lease.id };
+            let is_own = self.has_own_history(FOLLOWER);
             let Ok(held) = client.attempt(locks.lock(request)).await else { continue };
             let (key, range) = (held.into_inner().key, KeyRange::new("lock/", "lock0"));
             let read = Call::Range(RangeRequest { range, ..RangeRequest::default() });
-            if let Ok(Response::Range(found)) = self.send(self.reading_side(), read).await
-                && self.has_one_history()
+            let side = self.reading_side();
+            if let Ok(Response::Range(found)) = self.send(side, read).await
+                && (self.has_one_history() || is_own && side == FOLLOWER)
             {
                 let oldest = found.kvs.iter().min_by_key(|it| it.create_revision).map(|it| &it.key);
                 ensure!(

@@ -22,6 +22,7 @@ use crate::servers::process_io::io;
 use crate::servers::retry::Client;
 use crate::servers::run_state::Recorder;
 use crate::servers::select::{First, race};
+use crate::servers::world::Role;
 use audit::Moment;
 use bucket::{Bucket, Counted, Objects};
 use clock::{JumpingClock, Jumps};
@@ -182,7 +183,7 @@ impl Backup {
         let costs = Costs { write_us: 0, sync_us: 0 };
         let sim_process =
             SimProcess::new(number, 0, costs, recorder.clone(), node, Box::new(|| {}));
-        let io = io(&sim_process, &MemDisk::new(number), &world.fabric, &world.plan);
+        let io = io(world, &sim_process, &MemDisk::new(number), Role::Operated);
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
         let location = location(store, io.disk);
         let log = Arc::new(Log {

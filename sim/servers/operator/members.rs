@@ -33,7 +33,7 @@ impl Operator {
     pub(super) fn wipe(&self, host: usize) {
         let disk = MemDisk::new(self.client.draw(u64::MAX));
         self.world.with(host, |machine| {
-            machine.disk = disk;
+            machine.exchange_disk(disk);
             machine.served.clear();
             machine.flags.retain(|flag, _| *flag == "initial-cluster-token");
         });

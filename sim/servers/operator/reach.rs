@@ -2,6 +2,7 @@
 //! saves it needs either a replica of its own, or the quorums of that keyspace and the default one.
 
 use crate::isolation::lock;
+use crate::servers::nemesis;
 use crate::servers::world::World;
 use quorate::kv::types::NodeId;
 use quorate_dst::faults::Act;
@@ -38,20 +39,7 @@ impl Disturbed {
     }
 
     pub fn record(&self, world: &World, act: Act) {
-        let hosts = match act {
-            Act::Heal | Act::Transfer { .. } => Vec::new(),
-            Act::Crash { member, .. }
-            | Act::CrashInWrite { member, .. }
-            | Act::Pause { member, .. }
-            | Act::SlowDisk { member, .. }
-            | Act::HoldWorker { member, .. }
-            | Act::Server { member, .. } => vec![member],
-            Act::OneWay { from, to } | Act::SlowLink { from, to } => vec![from, to],
-            Act::HoldMessage { from, to, .. } => vec![from, to],
-            Act::IsolateLeader => Vec::from_iter(world.leader()),
-            _ => world.hosts().collect(),
-        };
-        lock(&self.0).extend(hosts);
+        lock(&self.0).extend(nemesis::victims(world, act));
     }
 
     /// Returns the keyspaces that were out of `server`'s reach, for a snapshot that it has just

@@ -9,7 +9,7 @@ use crate::servers::launch::{initial_cluster, peer_url};
 use crate::servers::world::Role;
 use quorate::startup::{self, Location};
 use quorate_dst::faults::Fault;
-use quorate_dst::kit::raft::Checked;
+use quorate_dst::kit::raft::{Checked, Violation};
 use quorate_dst::rule;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::{Store, StoreOptions};
@@ -122,6 +122,17 @@ impl Operator {
         flags: &[(&'static str, &str)],
         cause: &str,
     ) -> Checked {
+        let error = self.try_wrong_start(host, disk, flags).await?;
+        is_refused(&format!("the start of member {host} with {what}"), error, cause)
+    }
+
+    /// Returns the error with which the start has ended, and undoes the mistake.
+    async fn try_wrong_start(
+        &self,
+        host: usize,
+        disk: MemDisk,
+        flags: &[(&'static str, &str)],
+    ) -> Result<Option<String>, Violation> {
         let right = self.world.with(host, |machine| {
             let right = (std::mem::replace(&mut machine.disk, disk), machine.flags.clone());
             machine.flags.extend(flags.iter().map(|&(name, value)| (name, value.to_owned())));
@@ -129,10 +140,9 @@ impl Operator {
         });
         self.world.recorder.fired(Fault::WrongFlags);
         self.try_start(host).await?;
-        is_refused(&format!("the start of member {host} with {what}"), self.exit_of(host), cause)?;
         self.world.recorder.mattered(Fault::WrongFlags);
         self.world.with(host, |machine| (machine.disk, machine.flags) = right);
-        Ok(())
+        Ok(self.exit_of(host))
     }
 
     /// Returns a copy of the member's disk, once the member has checkpointed a later write and has
@@ -236,8 +246,13 @@ impl Operator {
         let (empty, new) = (|| MemDisk::new(1), self.world.plan.members);
         let url = ("initial-advertise-peer-urls", &*peer_url(new));
         let flags = [url, ("initial-cluster-state", "new"), ("initial-cluster-token", "unused")];
-        self.check_refused_start("an unlisted URL", host, empty(), &flags, "URLs must match")
-            .await?;
+
+        // A restored cluster may object to the empty directory first.
+        let error = self.try_wrong_start(host, empty(), &flags).await?;
+        if !error.as_ref().is_some_and(|it| it.contains("was restored from a backup")) {
+            let what = format!("the start of member {host} with an unlisted URL");
+            is_refused(&what, error, "URLs must match")?;
+        }
         if peer == host {
             return Ok(());
         }
@@ -315,6 +330,7 @@ impl Operator {
         self.world.kill(host, false);
         let current = self.world.with(host, |machine| {
             machine.served.clear();
+            machine.is_outsider = true;
             std::mem::replace(&mut machine.disk, copy)
         });
         if self.chance(2) {
@@ -332,7 +348,7 @@ impl Operator {
             self.cut_off(host);
         }
         self.world.fabric.heal_all();
-        self.world.with(host, |machine| machine.disk = current);
+        self.world.with(host, |machine| (machine.disk, machine.is_outsider) = (current, false));
         // The copy may have reported a longer WAL than this disk has. A full stop forgets that report.
         self.world.hosts().for_each(|host| self.world.kill(host, false));
         for host in self.world.hosts() {

@@ -29,7 +29,7 @@ impl Shards {
     pub(super) async fn discard_beside_a_miscount(&self, client: &Client) -> Checked {
         let (world, wrong) = (&client.world, client.any_host());
         let recovery = async {
-            lock(&self.bugs).is_fault_free = true;
+            lock(&self.bugs).disturbed.clear();
             lock(&self.bugs).active.insert((wrong, PLACED.into(), Bug::Miscounts));
             self.write_until(client, PLACED, || self.have_all_applied_the_miscount(client)).await;
 

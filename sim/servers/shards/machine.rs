@@ -33,8 +33,10 @@ pub struct Bugs {
     pub discarding: BTreeSet<(usize, String)>,
     /// Whether a right replica that the operator discarded has been replaced with the miscounted state.
     pub is_miscount_accepted: bool,
-    /// Whether the leader is sure to hear from a right replica, so that it must not send that state.
-    pub is_fault_free: bool,
+    /// The machines on which `PLACED` has had a bug that makes its replica fail.
+    pub failed: BTreeSet<usize>,
+    /// The machines that a fault, a bug or the operator may have kept from reporting the hash of `PLACED`.
+    pub disturbed: BTreeSet<usize>,
 }
 
 /// The value in a member's `Config::context`.
@@ -64,7 +66,9 @@ impl Shard {
         let is_wrong = lock(&self.ledger.view()).iter().any(|number| number & WRONG != 0);
         let is_copy = is_wrong && bugs.miscounted.is_some_and(|(first, _)| first != host);
 
-        if is_copy && !bugs.is_fault_free && bugs.discarding.contains(&(host, self.group.clone())) {
+        // A leader that hears from the remaining right replica must not send the miscounted state.
+        let may_be_unheard = bugs.disturbed.iter().any(|other| *other != host);
+        if is_copy && may_be_unheard && bugs.discarding.contains(&(host, self.group.clone())) {
             bugs.is_miscount_accepted = true;
         }
     }

@@ -41,6 +41,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
 
     let miscounts = client.draw(2) == 0;
     if miscounts {
+        lock(&world.checkers).safety.may_diverge = true;
         lock(&shards.bugs).active.insert((client.any_host(), PLACED.into(), Bug::Miscounts));
     }
     let load = tasks::spawn(shards.clone().give_orders(client.clone(), miscounts));
@@ -50,12 +51,14 @@ pub async fn run(world: &Arc<World>) -> Checked {
             world.recorder.fired(Fault::OperatorStep);
             shards.operate(&client, member, miscounts);
         }
-        Act::IsolateLeader => {
-            nemesis::carry_out(world, Act::Partition { side: 1 << client.any_host() }, number)
-        }
         // These need the server's clients.
         Act::Burst { .. } | Act::Transfer { .. } => {}
-        act => nemesis::carry_out(world, act, number),
+        act => {
+            let isolates = matches!(act, Act::IsolateLeader);
+            let act = if isolates { Act::Partition { side: 1 << client.any_host() } } else { act };
+            lock(&shards.bugs).disturbed.extend(nemesis::victims(world, act));
+            nemesis::carry_out(world, act, number)
+        }
     })
     .await;
     load.abort();
@@ -64,6 +67,7 @@ pub async fn run(world: &Arc<World>) -> Checked {
     shards.recover(&client).await?;
 
     shards.discard_when_idle(&client).await?;
+    lock(&world.checkers).safety.may_diverge = true;
     if miscounts { Ok(()) } else { shards.discard_beside_a_miscount(&client).await }
 }
 
@@ -126,8 +130,11 @@ impl Shards {
         let mut bugs = lock(&self.bugs);
 
         // A failed replica has no hash, so one right replica must work until the miscount is found.
-        let hosts = client.world.plan.members;
-        let is_spare = is_decidable && bugs.miscounted.is_some_and(|it| host == (it.0 + 1) % hosts);
+        let wrong = bugs.miscounted.map(|(wrong, _)| wrong);
+        let is_spare = is_decidable
+            && client.world.hosts().any(|other| {
+                other != host && Some(other) != wrong && !bugs.failed.contains(&other)
+            });
         let is_unfound = name == PLACED && miscounts && !is_found;
 
         match client.draw(8) {
@@ -135,10 +142,16 @@ impl Shards {
                 let bug = BUGS[client.draw(BUGS.len() as u64) as usize];
                 client.world.recorder.note(|| format!("{host} group {name} gets the bug {bug:?}"));
                 bugs.active.insert((host, name.into(), bug));
+                bugs.failed.extend((name == PLACED).then_some(host));
+                bugs.disturbed.insert(host);
             }
             2 | 3 => bugs.active.retain(|(other, _, bug)| *other != host || *bug == Bug::Miscounts),
-            4 => self.orders.give(host, Order::Discard(name)),
+            4 => {
+                bugs.disturbed.extend((name == PLACED).then_some(host));
+                self.orders.give(host, Order::Discard(name))
+            }
             5 | 6 if !miscounts || is_decidable => {
+                bugs.disturbed.extend(client.world.hosts());
                 self.orders.give(host, Order::SetReplicas(1 + client.draw(3)))
             }
             7 => self.orders.give(host, Order::Copy),

@@ -2,7 +2,6 @@
 
 use super::{TimedRun, readiness, requests};
 use crate::checkers::invariants::control::control;
-use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use crate::servers::connections::authority;
 use crate::servers::retry::Client;
@@ -17,7 +16,7 @@ use quorate::api::proto::quorate::KeyspaceState;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
-use quorate_dst::timed::{Device, LastingFault, TimeChecker};
+use quorate_dst::timed::{Device, LastingFault, MEMORY_ELECTIONS, TimeChecker};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -30,12 +29,12 @@ const ELECTIONS_FREQUENT: u64 = 5;
 const COMMAND_ELECTIONS: u64 = 5;
 /// `diagnose` asks again after this many default election timeouts, if a keyspace has no leader.
 const RECHECK_ELECTIONS: u64 = 2;
+/// A fault has lasted for this many election timeouts before `diagnose` must name it.
+const NOTICED_ELECTIONS: u64 = 12;
 /// The kind under which the notes about recurring delays are checked.
 const DELAY: &str = "recurring-delay";
 /// The findings about a member whose peers do not reach it.
 const UNCONNECTED: &[&str] = &["disconnected", "peer-disconnected", "unreachable", "no-quorum"];
-/// A wait counts for eight election timeouts, and an impairment lasts for five more.
-const MEMORY_ELECTIONS: u64 = 13;
 
 /// Asks one member as `ctl diagnose` does.
 async fn survey(run: Arc<TimedRun>, host: usize) -> EndpointReport {
@@ -96,8 +95,8 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     let delays = delays.map(|problem| Finding { kind: DELAY, problem, remedy: String::new() });
     let delays = Vec::from_iter(delays);
 
-    let checker = lock(&run.checker);
-    let elections = run.world.log_counts.most_victories();
+    let checker = run.checker();
+    let elections = checker.most_elections();
     let absent_since = |from_us| {
         let is_away = |host: &usize| !checker.was_present(*host, from_us, run.now_us());
         Vec::from_iter(run.world.hosts().filter(is_away))
@@ -106,24 +105,35 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     // A member remembers the delays that an earlier absence has caused.
     let remembered_us = began_us.saturating_sub(MEMORY_ELECTIONS * run.world.plan.election_us());
     let returned = absent_since(remembered_us);
-    found.retain(|finding| !is_aftermath(finding, &checker.faults.0, &returned));
-    check_explained(&found, &checker.faults.0, &absent_since(began_us), elections)?;
+    let recent = Vec::from_iter(checker.faults.between(remembered_us, run.now_us()).cloned());
+    let was_frozen = |host| checker.was_frozen(host, remembered_us, run.now_us());
+    found.retain(|finding| !is_aftermath(finding, &recent, &returned, was_frozen));
+    check_explained(&found, &recent, &absent_since(began_us), elections)?;
     check_explained(&delays, &checker.faults.0, &absent_since(0), elections)?;
     found.extend(delays);
 
     let is_due = |it: &&LastingFault| {
         let plan = &run.world.plan;
-        is_noticeable(it, plan.election_us()) && !is_hidden(&checker, it, plan.members, began_us)
+        let has_lasted = it.from_us + NOTICED_ELECTIONS * plan.election_us() <= began_us;
+        has_lasted
+            && it.is_active(run.now_us())
+            && is_noticeable(it, plan.election_us())
+            && !is_hidden(&checker, it, plan.members, began_us)
     };
     checker.faults.0.iter().filter(is_due).try_for_each(|lasting| check_named(&found, lasting))
 }
 
 /// Returns whether a member without a lasting fault is impaired by its own recent absence. It may have
 /// been frozen repeatedly, or have needed long to connect again over another member's bad link.
-fn is_aftermath(finding: &Finding, faults: &[LastingFault], returned: &[usize]) -> bool {
+fn is_aftermath(
+    finding: &Finding,
+    faults: &[LastingFault],
+    returned: &[usize],
+    was_frozen: impl Fn(usize) -> bool,
+) -> bool {
     let explains = |host: &usize| {
         let has_bad_link = faults.iter().flat_map(|it| &it.links).any(|(_, to)| to == host);
-        let is_cause = finding.problem.contains("the CPU")
+        let is_cause = was_frozen(*host) && finding.problem.contains("the CPU")
             || has_bad_link && finding.problem.contains("its links");
 
         let has_own_fault = faults.iter().any(|it| it.members.contains(host));
@@ -272,14 +282,8 @@ fn check_explained(
 }
 
 pub fn self_check() {
-    let slow_wal = [LastingFault {
-        fault: Fault::SlowWal,
-        members: vec![1],
-        links: Vec::new(),
-        from_us: 0,
-        delay_us: 300 * MS,
-        gap_us: 0,
-    }];
+    let slow_wal = LastingFault::everywhere(Fault::SlowWal, 3, 300 * MS);
+    let slow_wal = [LastingFault { members: vec![1], ..slow_wal }];
     let blaming = |host: usize| {
         let problem = format!("m{host} has a slow disk");
         [Finding { kind: "slow-fsync", problem, remedy: String::new() }]

@@ -1,9 +1,8 @@
-//! Injects a timed run's faults. The disks and the network add the lasting delays by themselves.
+//! Injects a timed run's crashes, stops and transfers.
 
 use super::{POLL_US, TimedRun};
-use crate::isolation::lock;
-use crate::servers::tasks;
 use crate::servers::world::{Role, World};
+use crate::servers::{lasting, tasks};
 use quorate::api::proto::etcdserverpb::MoveLeaderRequest;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_dst::ensure;
@@ -16,59 +15,20 @@ use std::sync::Arc;
 const STOP_ELECTIONS: u64 = 8;
 
 pub(super) fn spawn(run: &Arc<TimedRun>) {
-    let faults = lock(&run.checker).faults.clone();
+    let faults = run.checker().faults.clone();
     if !run.keyspace.is_placed {
         for disturbance in script(&run.world.plan, &faults) {
             tasks::spawn(disturb(run.clone(), disturbance));
         }
     }
-    for lasting in faults.0 {
-        tasks::spawn(begin(run.clone(), lasting));
-    }
+    lasting::spawn(&run.world, faults);
 }
 
-/// Tells the checker of the members' priorities, and of the disks that have begun to make them wait.
+/// Tells the checker of the members' priorities.
 pub(super) fn observe_members(world: &World, checker: &mut TimeChecker) {
     for host in world.hosts() {
         let Some(process) = world.member_process(host) else { continue };
         checker.on_priority(host, world.plan.leader_priority(process.number));
-
-        if let Some(at_us) = process.take_core_hang_us() {
-            checker.on_absence(at_us, host, Absence::Hung);
-        }
-        if let Some(at_us) = world.recorder.store_delayed_us(host) {
-            checker.on_store_delayed(at_us, host);
-        }
-    }
-}
-
-async fn begin(run: Arc<TimedRun>, lasting: LastingFault) {
-    let world = &run.world;
-    world.recorder.wheel.sleep_until(lasting.from_us * 1_000).await;
-    world.recorder.note(|| format!("a lasting fault begins: {lasting}"));
-    world.recorder.fired(lasting.fault);
-
-    match lasting.fault {
-        Fault::CutLink => {
-            lasting.links.iter().for_each(|it| world.fabric.cut(it.0, it.1, Fault::CutLink));
-        }
-        Fault::Starved => starve(&run, &lasting).await,
-        _ => {}
-    }
-}
-
-async fn starve(run: &TimedRun, lasting: &LastingFault) {
-    let world = &run.world;
-    while !world.is_quiet() {
-        let processes = lasting.members.iter().filter_map(|host| world.member_process(*host));
-        let processes = Vec::from_iter(processes);
-
-        processes.iter().for_each(|process| process.pause());
-        world.recorder.mattered(Fault::Starved);
-        world.sleep_us(lasting.delay_us).await;
-
-        processes.iter().for_each(|process| process.resume());
-        world.sleep_us(lasting.gap_us).await;
     }
 }
 
@@ -84,9 +44,9 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
 
     // A member that is already away stays as it is, except that its crash loop continues.
     let Some(process) = world.member_process(host) else { return };
-    world.recorder.check(run.observe());
+    run.observe();
     if fault != Fault::CrashLoop {
-        let mut checker = lock(&run.checker);
+        let mut checker = run.checker();
         if !checker.was_present(host, at_us, at_us) {
             return;
         }
@@ -97,16 +57,16 @@ async fn disturb(run: Arc<TimedRun>, disturbance: Disturbance) {
     world.recorder.fired(counted);
     world.recorder.mattered(counted);
 
-    let leave = |how| lock(&run.checker).on_absence(run.now_us(), host, how);
+    let leave = |how| run.checker().on_absence(run.now_us(), host, how);
     match fault {
         Fault::Transfer => return transfer(&run, host).await,
         Fault::Pause => {
-            leave(Absence::Silent);
+            leave(Absence::Frozen);
             process.pause();
             world.sleep_us(for_us).await;
             process.resume();
             if !process.is_dead() {
-                lock(&run.checker).on_thaw(run.now_us(), host);
+                run.checker().on_return(run.now_us(), host);
             }
             return;
         }
@@ -144,13 +104,13 @@ async fn restart(run: &TimedRun, host: usize) {
         world.recorder.check(check_start(run, host, run.now_us() - began_us));
     }
     if is_running() {
-        lock(&run.checker).on_return(run.now_us(), host);
+        run.checker().on_return(run.now_us(), host);
     }
 }
 
 fn is_stalled(run: &TimedRun, host: usize) -> bool {
     let stalls = |it: &LastingFault| it.affects(host) && !it.fault.needs_link();
-    lock(&run.checker).faults.0.iter().filter(|it| it.fault != Fault::CrashLoop).any(stalls)
+    run.checker().faults.0.iter().filter(|it| it.fault != Fault::CrashLoop).any(stalls)
 }
 
 fn check_start(run: &TimedRun, host: usize, took_us: u64) -> Checked {
@@ -180,7 +140,7 @@ fn check_stop(run: &TimedRun, host: usize, took_us: u64) -> Checked {
     Ok(())
 }
 
-/// The checker learns of the transfer from the leader's log output. The request itself may fail.
+/// The checker learns of the transfer from the leader's event. The request itself may fail.
 async fn transfer(run: &TimedRun, to: usize) {
     let (Some(leader), Some(id)) = (run.world.leader(), run.world.with(to, |it| it.member)) else {
         return;

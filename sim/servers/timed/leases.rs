@@ -1,7 +1,6 @@
 //! Leases that are renewed through each member, and leases that nobody renews.
 
 use super::{POLL_US, TimedRun};
-use crate::isolation::lock;
 use crate::plan::{SECOND, pick};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
@@ -70,7 +69,7 @@ async fn keep_alive(run: &TimedRun, host: usize, mut leases: Vec<Lease>, margin_
         demands.extend((due_us < sent_us + leases[0].ttl_us / 2).then_some(Demand::Expiry));
 
         // The stream has ended with its member.
-        stream.take_if(|it| !lock(&run.checker).was_present(host, it.opened_us, sent_us));
+        stream.take_if(|it| !run.checker().was_present(host, it.opened_us, sent_us));
         let renewing = renew(run, host, stream.take(), &leases);
         match run.call(("a renewal", host, &demands), renewing).await {
             None => {}
@@ -89,7 +88,7 @@ fn check_lost(run: &TimedRun, host: usize, lease: Lease, sent_us: u64) {
         let what = format!("the renewal of lease {:x}", lease.id);
         let renewal = run.request(&what, host, &[Demand::Renewal], sent_us);
         let due_us = lease.renewed_us + lease.ttl_us;
-        run.world.recorder.check(lock(&run.checker).check_late_renewal(&renewal, due_us));
+        run.world.recorder.check(run.checker().check_late_renewal(&renewal, due_us));
     }
 }
 
@@ -139,7 +138,7 @@ pub(super) async fn abandon(run: Arc<TimedRun>) {
             let expiry = Request { end: RequestEnd::Unanswered, ..expiry };
 
             let restart_us = lease.ttl_us + world.plan.election_us();
-            world.recorder.check(lock(&run.checker).check_expiry(&expiry, restart_us));
+            world.recorder.check(run.checker().check_expiry(&expiry, restart_us));
             world.sleep_us(5 * POLL_US).await;
         }
     }

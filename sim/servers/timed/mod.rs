@@ -13,7 +13,6 @@ mod requests;
 mod tokens;
 mod watches;
 
-use super::log_capture::{SnapshotStep, SnapshotStepKind};
 use super::retry::Client;
 use super::rpc::Channel;
 use super::select::{First, race};
@@ -22,13 +21,15 @@ use super::{flags, keyspaces, operator, tasks};
 use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND, pick};
 use quorate::kv::types::GroupId;
+use quorate_dst::checkers::Checkers;
 use quorate_dst::kit::raft::Checked;
 use quorate_dst::timed::{Demand, LastingFaults, Request, RequestEnd, TimeChecker, Timing};
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, MutexGuard};
 use tonic::{Code, Status};
 
-/// The interval at which the members' leaders are read.
+/// The interval at which the members are observed.
 const POLL_US: u64 = 10 * MS;
 
 /// These flags make requests wait or fail by design. A held cluster version resends no writes.
@@ -41,9 +42,24 @@ struct TimedRun {
     /// The keyspace that the clients use.
     keyspace: Keyspace,
     has_auth: bool,
-    checker: Mutex<TimeChecker>,
     watches: watches::Watches,
     readiness: readiness::Record,
+}
+
+struct TimeGuard<'a>(MutexGuard<'a, Checkers>);
+
+impl Deref for TimeGuard<'_> {
+    type Target = TimeChecker;
+
+    fn deref(&self) -> &TimeChecker {
+        self.0.time.as_ref().expect("the run is timed")
+    }
+}
+
+impl DerefMut for TimeGuard<'_> {
+    fn deref_mut(&mut self) -> &mut TimeChecker {
+        self.0.time.as_mut().expect("the run is timed")
+    }
 }
 
 pub fn self_check() {
@@ -63,6 +79,7 @@ fn timing(plan: &Plan) -> Timing {
         sync_us: 4 * plan.write_us + plan.sync_us + 2 * MS,
         // The directory for a spare segment, then the old one's seal, the new header and the directory again.
         syncs_in_a_row: 4,
+        relays_calls: true,
         // The members together get three requests in the time that a client thinks.
         segment_us: plan.segment_bytes / plan.value_bytes_max as u64 * plan.think_us / 3,
         redial_us: plan.election_us(),
@@ -73,7 +90,9 @@ fn timing(plan: &Plan) -> Timing {
 
 pub async fn run(world: &Arc<World>) -> Checked {
     let faults = LastingFaults::of(&world.plan);
-    world.recorder.lasting_faults.set(faults.clone()).expect("a timed run has one cluster");
+    *lock(&world.recorder.lasting_faults) = faults.clone();
+    lock(&world.checkers).time = Some(TimeChecker::new(timing(&world.plan), faults.clone()));
+
     for host in world.hosts() {
         let mut flags = flags::drawn(&world.plan, host);
         flags.retain(|name, _| !LIMITING_FLAGS.contains(name));
@@ -99,8 +118,8 @@ pub async fn run(world: &Arc<World>) -> Checked {
 
     while world.recorder.now_us() < world.plan.chaos_us && !world.recorder.is_broken() {
         world.sleep_us(POLL_US).await;
-        run.observe()?;
-        lock(&run.checker).check_vacancies(world.recorder.now_us())?;
+        run.observe();
+        run.checker().check_overdue(world.recorder.now_us())?;
         watches::check_overdue(&run)?;
     }
     if world.recorder.is_broken() {
@@ -110,11 +129,12 @@ pub async fn run(world: &Arc<World>) -> Checked {
     let observer = async {
         loop {
             world.sleep_us(POLL_US).await;
-            world.recorder.check(run.observe());
+            run.observe();
         }
     };
     let First::A(diagnosed) = race(diagnosis::check(&run), observer).await;
     world.quiet.store(true, Relaxed);
+    run.checker().counts().into_iter().for_each(|(what, count)| world.recorder.count(what, count));
 
     diagnosed?;
     readiness::check(&run)
@@ -147,7 +167,6 @@ impl TimedRun {
             client,
             keyspace,
             has_auth,
-            checker: Mutex::new(TimeChecker::new(timing(&world.plan), faults)),
             watches: watches::Watches::new(world.plan.members),
             readiness: readiness::Record::default(),
         };
@@ -165,57 +184,25 @@ impl TimedRun {
         self.client.channel(host).in_keyspace(&self.keyspace)
     }
 
-    /// Tells the checker of the transfers, snapshots, hung members and leaders since the last call.
-    fn observe(&self) -> Checked {
-        let (world, mut checker) = (&self.world, lock(&self.checker));
+    fn checker(&self) -> TimeGuard<'_> {
+        TimeGuard(lock(&self.world.checkers))
+    }
+
+    /// Tells the checker what no step shows: the members' priorities, and whether they have caught up.
+    fn observe(&self) {
+        let (world, mut checker) = (&self.world, self.checker());
         faults::observe_members(world, &mut checker);
 
-        let group = |is_named| if is_named { self.keyspace.group } else { GroupId::ROOT };
-        let host_of = |id: &str| {
-            let has_id = |host: &usize| {
-                world.with(*host, |it| it.member.is_some_and(|own| own.to_string() == id))
-            };
-            world.hosts().find(has_id)
-        };
-
-        for transfer in world.log_counts.take_transfers() {
-            if let Some(to) = host_of(&transfer.to) {
-                checker.on_transfer(transfer.at_us, group(transfer.is_named), to);
+        for (host, node) in world.hosts().filter_map(|host| Some((host, world.node(host)?))) {
+            for group in [GroupId::ROOT, self.keyspace.group] {
+                checker.on_readiness(self.now_us(), group, host, node.is_group_current(group));
             }
         }
-
-        for SnapshotStep { at_us, is_named, kind } in world.log_counts.take_snapshots() {
-            match kind {
-                SnapshotStepKind::Offered(to) => {
-                    if let Some(to) = host_of(&to) {
-                        checker.on_snapshot_offered(at_us, group(is_named), to);
-                    }
-                }
-                SnapshotStepKind::Installed(host) => {
-                    checker.on_snapshot_installed(at_us, group(is_named), host)
-                }
-            }
-        }
-
-        for group in [GroupId::ROOT, self.keyspace.group] {
-            for host in world.hosts() {
-                if let Some(node) = world.node(host) {
-                    checker.on_readiness(self.now_us(), group, host, node.is_group_current(group));
-                }
-            }
-
-            let leadership = |host| {
-                let node = world.node(host)?.of_group(group)?;
-                (node.status().leader == node.member_id()).then_some((node.raft_term(), host))
-            };
-            checker.on_leader(self.now_us(), group, world.hosts().filter_map(leadership).max())?;
-        }
-        Ok(())
     }
 
     /// Returns the demands of a request that needs no quorum. A member with a bad disk may forward it.
     fn local_demands(&self, host: usize) -> &'static [Demand] {
-        let checker = lock(&self.checker);
+        let checker = self.checker();
         let mut begun = checker.faults.begun_by(self.now_us());
 
         match begun.any(|fault| fault.device().is_some() && fault.affects(host)) {
@@ -248,7 +235,8 @@ impl TimedRun {
             return;
         }
 
-        let checked = self.observe().and_then(|()| lock(&self.checker).check_request(request));
+        self.observe();
+        let checked = self.checker().check_request(request);
         self.world.recorder.check(checked);
     }
 

@@ -90,22 +90,24 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
 
     let says = |words| matches!(&probe.end, RequestEnd::Failed(text) if text.contains(words));
     let is_own_disk = |it: &LastingFault| it.affects(host) && it.device().is_some();
-    let has_bad_disk = lock(&run.checker).faults.0.iter().any(is_own_disk);
+    let has_bad_disk = run.checker().faults.0.iter().any(is_own_disk);
     if says("writes do not advance") {
         // That is right only if a write may have taken so long.
         let began_us = began_us.saturating_sub(STUCK_ELECTIONS * world.plan.election_us());
         let (demands, end) = (vec![Demand::Write], RequestEnd::Unanswered);
         let write = Request { demands, began_us, end, ..probe };
-        world.recorder.check(lock(&run.checker).check_wait(&write));
+        world.recorder.check(run.checker().check_wait(&write));
     } else if says("etcdserver: no leader") || says("it has no leader") || says("it is cut off") {
         // That is right only if a read may have taken as long as the member waits for a leader.
         let began_us = probe.ended_us.saturating_sub(world.plan.election_us() / 2);
         let read = Request { began_us, end: RequestEnd::Unanswered, ..probe };
-        world.recorder.check(lock(&run.checker).check_wait(&read));
+        if run.checker().has_run(host, began_us, read.ended_us) {
+            world.recorder.check(run.checker().check_wait(&read));
+        }
     } else if says("request timed out") {
         // The read, and so its timeout, begins only after the wait for a leader.
         let latest_us = began_us + world.plan.election_us() / 2;
-        let timeout_us = lock(&run.checker).timing.request_timeout_us;
+        let timeout_us = run.checker().timing.request_timeout_us;
         let began_us = probe.ended_us.saturating_sub(timeout_us).clamp(began_us, latest_us);
         run.check(&Request { began_us, ..probe });
     } else if has_bad_disk && says("does not keep up") {
@@ -116,7 +118,7 @@ async fn probe_once(run: Arc<TimedRun>, host: usize) {
         let began_us = probe.ended_us.saturating_sub(elections * world.plan.election_us());
         let (demands, end) = (vec![Demand::Event], RequestEnd::Unanswered);
         let event = Request { demands, began_us, end, ..probe };
-        world.recorder.check(lock(&run.checker).check_wait(&event));
+        world.recorder.check(run.checker().check_wait(&event));
     } else {
         run.check(&probe);
     }
@@ -132,7 +134,7 @@ pub(super) fn check(run: &TimedRun) -> Checked {
         // A process that has just started has not had the time to notice either.
         let has_noticed = |at_us: u64| {
             kind == Kind::Read
-                || lock(&run.checker).has_run(host, at_us.saturating_sub(notice_us), at_us)
+                || run.checker().has_run(host, at_us.saturating_sub(notice_us), at_us)
         };
         let mut probes = probes.clone();
         probes.retain(|at_us, is_ready| !*is_ready || has_noticed(*at_us));

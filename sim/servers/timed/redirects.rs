@@ -2,7 +2,6 @@
 
 use super::{POLL_US, TimedRun};
 use crate::checkers::invariants::control::control;
-use crate::isolation::lock;
 use crate::plan::SECOND;
 use crate::servers::select::{First, race};
 use crate::servers::spreading::watch::Watch;
@@ -102,9 +101,11 @@ impl Client {
 
 /// Returns whether the only trouble since shortly before `began_us` is one hung or isolated member.
 fn is_promised(run: &TimedRun, began_us: u64) -> bool {
-    let (plan, checker) = (&run.world.plan, lock(&run.checker));
-    let [lasting] = &checker.faults.0[..] else { return false };
+    let (plan, checker) = (&run.world.plan, run.checker());
     let noticed_us = began_us.saturating_sub(NOTICE_ELECTIONS * plan.election_us());
+    let [lasting] = Vec::from_iter(checker.faults.between(noticed_us, run.now_us()))[..] else {
+        return false;
+    };
 
     // An isolated member cannot tell a loss of the others' quorum from a client without other endpoints. It
     // then keeps that client, as etcd's would.

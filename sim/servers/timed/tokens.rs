@@ -1,7 +1,6 @@
 //! A client that keeps using one token, which must then not expire.
 
 use super::{TimedRun, requests};
-use crate::isolation::lock;
 use crate::plan::SECOND;
 use crate::servers::rpc::is;
 use quorate::api::proto::etcdserverpb::AuthenticateRequest;
@@ -44,7 +43,7 @@ async fn use_new_token(run: &TimedRun, host: usize) -> Checked {
 
     // A restart discards the member's tokens.
     let (now_us, idle_us) = (run.now_us(), run.now_us() - used_us);
-    let has_run = lock(&run.checker).was_present(host, login_us, now_us);
+    let has_run = run.checker().was_present(host, login_us, now_us);
     ensure!(
         !is(&status, &ApiError::InvalidAuthToken) || !has_run || idle_us >= TTL_SECONDS * SECOND,
         "needless-failure",

@@ -57,7 +57,7 @@ impl Watcher {
 pub(super) fn check_overdue(run: &TimedRun) -> Checked {
     for (host, watcher) in lock(&run.watches.0).iter().enumerate() {
         if let Some(wait) = watcher.oldest_wait(run, host) {
-            lock(&run.checker).check_request(&Request { end: RequestEnd::Unanswered, ..wait })?;
+            run.checker().check_request(&Request { end: RequestEnd::Unanswered, ..wait })?;
         }
     }
     Ok(())

@@ -15,6 +15,7 @@ use quorate_kv::BootConfig;
 use quorate_kv::types::command::{PutRequest, RangeRequest};
 use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -48,7 +49,6 @@ pub(super) async fn open_on_cores(
         checkpoint_entries: 1,
         progress_interval_ms: 600_000,
         expected: SlowThresholds::default(),
-        observer: None,
     };
     let running = start::open(&io, boot, config).await.expect("the member starts");
     (io, running)
@@ -160,4 +160,30 @@ async fn a_member_whose_full_disk_keeps_it_from_catching_up_does_not_spin() {
     for running in [full, second, first] {
         start::close(&running, &*io.clock).await;
     }
+}
+
+#[tokio::test]
+async fn a_keyspace_that_is_behind_a_relayed_answer_stays_in_memory() {
+    let (_io, running) = started(&MemDisk::new(1), 2).await;
+    let (shared, group) = (&running.handle.shared, GroupId(2));
+
+    running.handle.load(group).await.unwrap().note_relayed_index(NodeId(7), 1_000);
+
+    assert!(!shared.evict(group));
+    running.stop();
+}
+
+#[tokio::test]
+async fn a_clean_stop_does_not_vouch_for_a_replica_that_is_behind_a_relayed_answer() {
+    let marker_after = async |relayed_index| {
+        let disk = MemDisk::new(1);
+        let (io, running) = started(&disk, 1).await;
+        super::wait_until("the member serves", || running.handle.is_current()).await;
+        running.handle.note_relayed_index(NodeId(7), relayed_index);
+        start::close(&running, &*io.clock).await;
+        disk.contents(Path::new("/data/member/clean-shutdown")).expect("the stop was clean")
+    };
+
+    // The marker has a record for each replica that may serve at once.
+    assert!(marker_after(1_000).await.len() < marker_after(1).await.len());
 }

@@ -193,7 +193,6 @@ pub(super) fn options(wal_dir: Option<&str>) -> Options {
             checkpoint_entries: 10_000,
             progress_interval_ms: 600_000,
             expected: SlowThresholds::default(),
-            observer: None,
         },
     }
 }

@@ -8,17 +8,24 @@ use quorate_engine::types::GroupId;
 use std::collections::BTreeMap;
 
 pub struct GracePeriods {
-    /// The grace period in true time, as the fastest clock measures it.
+    drift_ppm: u64,
+    /// The shortest grace period of any member, in true time as the fastest clock measures it.
     shortest_us: u64,
     /// When each keyspace's first deletion was committed. No leader can have seen it earlier.
     deleted_us: BTreeMap<GroupId, u64>,
 }
 
 impl GracePeriods {
-    pub fn new(grace_us: u64, drift_ppm: u64) -> GracePeriods {
-        // Allow 2 ms less, because the period and the members' clocks are in whole milliseconds.
-        let shortest_us = grace_us.saturating_sub(2 * MS) * 1_000_000 / (1_000_000 + drift_ppm);
-        GracePeriods { shortest_us, deleted_us: BTreeMap::new() }
+    pub fn new(drift_ppm: u64) -> GracePeriods {
+        GracePeriods { drift_ppm, shortest_us: u64::MAX, deleted_us: BTreeMap::new() }
+    }
+
+    /// Records the grace period with which a member has started.
+    pub fn on_setting(&mut self, grace_ms: u64) {
+        // The period and the members' clocks are in whole milliseconds.
+        let grace_us = grace_ms.saturating_sub(2).saturating_mul(MS);
+        let true_us = u128::from(grace_us) * 1_000_000 / u128::from(1_000_000 + self.drift_ppm);
+        self.shortest_us = self.shortest_us.min(true_us as u64);
     }
 
     pub fn on_deleted(&mut self, at_us: u64, group: GroupId) {
@@ -41,7 +48,8 @@ impl GracePeriods {
 
 pub fn self_check() {
     control("destroyed-early", |corrupt| {
-        let mut checker = GracePeriods::new(SECOND, 10_000);
+        let mut checker = GracePeriods::new(10_000);
+        checker.on_setting(1_000);
         checker.on_deleted(SECOND, GroupId(2));
         // A repeated deletion does not restart the period.
         checker.on_deleted(SECOND + 500 * MS, GroupId(2));

@@ -147,6 +147,7 @@ rules! {
     "suspended-served": "a member that knows that a keyspace is suspended serves no requests in that keyspace",
     "not-converged": "in a fault-free phase, every member applies all committed entries",
     // Time, in timed runs.
+    "request-cost": "a lone request waits for exactly the messages and syncs that the protocol needs",
     "slow-request": "a request or an event takes only the hops and syncs that it needs, at the speed of the members that it uses",
     "unmasked-fault": "five election timeouts after a fault has begun, each request is as fast as the best quorum allows",
     "needless-failure": "a member that runs fails a request only at its timeout, even across a change of leader",

@@ -18,9 +18,9 @@ const PAGE: u64 = 4096;
 pub fn without_newest_meta(
     disk: &MemDisk,
     path: &Path,
-    options: StoreOptions,
     logs: Option<&BTreeMap<GroupId, LogShape>>,
 ) -> Result<(), String> {
+    let options = StoreOptions::default();
     let arc: Arc<dyn Disk> = Arc::new(disk.clone());
     let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;
     let (checkpoint, metas) = (newest.checkpoint(), newest.group_metas());

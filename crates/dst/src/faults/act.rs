@@ -131,6 +131,7 @@ pub enum Act {
     Members { fault: Fault, draw: u64 },
     /// Sends `calls` conflicting calls, many of them through `member`.
     Burst { member: usize, draw: u64, calls: u64 },
+    Cancel { member: usize },
     HoldMessage { from: usize, to: usize, draw: u64 },
     HoldWorker { member: usize, draw: u64 },
     /// The application decides which command its operator gives.

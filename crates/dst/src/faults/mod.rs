@@ -5,6 +5,7 @@
 
 mod act;
 pub mod crash_points;
+pub mod links;
 
 pub use act::Act;
 
@@ -146,6 +147,8 @@ crate::faults! {
     #[doc(hidden)] CrashLoop "crash-loop": "a member crashes whenever it has run for a few election timeouts",
     // Races, which only the search injects unless they are asked for.
     Burst "burst": "conflicting writes and reads arrive through different members within a few round trips, and each write is read back at once",
+    Cancel "cancel": "the clients cancel all calls that wait at one member",
+    Episodes "episodes": "slow and hung disks, bad links and a lack of CPU time come and go beside the nemesis's faults",
     HeldMessage "held-message": "the next message on one link is held back for about a round trip",
     HeldWorker "held-worker": "the next step of one worker is held back for about a round trip",
     OperatorStep "operator-step": "an operator gives a command, whatever else is in progress",
@@ -154,8 +157,8 @@ crate::faults! {
 #[doc(hidden)]
 impl Fault {
     /// The faults that change only the timing of requests, messages and steps.
-    pub const RACES: [Fault; 4] =
-        [Fault::Burst, Fault::HeldMessage, Fault::HeldWorker, Fault::OperatorStep];
+    pub const RACES: [Fault; 5] =
+        [Fault::Burst, Fault::Cancel, Fault::HeldMessage, Fault::HeldWorker, Fault::OperatorStep];
 
     /// The faults that occur only in an epilogue. The costly ones come last, so that a short search runs
     /// them only once.

@@ -504,7 +504,6 @@ impl Application for User<'_> {
     ) -> Checked {
         world.app.clocks.had_one_voter |=
             batch.root.as_ref().is_some_and(|root| root.voters().count() == 1);
-        world.app.operator.has_seen_damage |= world.slots[m].damaged.is_some();
         let member = world.slots[m].node;
         world.app.references.entry(batch.group).and_modify(|it| _ = it.members.insert(member));
         match world.slots[m].damaged {

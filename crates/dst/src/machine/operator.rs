@@ -30,7 +30,6 @@ pub struct Operator {
     reads: BTreeMap<u64, (GroupId, LogIndex)>,
     retains_logs: bool,
     committed_us: BTreeMap<(GroupId, LogIndex), u64>,
-    pub has_seen_damage: bool,
     next_token: u64,
     are_deadlines_paused: bool,
 }
@@ -43,7 +42,6 @@ impl Operator {
             running_previous: BTreeSet::new(),
             retains_logs: plan.stream("retention").chance(1, 3),
             committed_us: BTreeMap::new(),
-            has_seen_damage: false,
             reads: BTreeMap::new(),
             next_token: TOKENS,
             are_deadlines_paused: false,
@@ -298,17 +296,20 @@ impl World<User<'_>> {
         }
     }
 
-    /// Checks the age of the last trimmed entry. A snapshot, damage or a full disk ends the retention.
+    /// Checks the age of the last trimmed entry. On this member, a snapshot, damage or a full disk ends the retention.
     fn check_retention(&mut self, m: usize, group: GroupId) -> Checked {
         let live = self.live(m);
         let installed = live.applier().meta(group).map(|meta| meta.installed.0);
         let trimmed = live.status(group).zip(installed).filter(|(raft, at)| raft.start > *at);
         let Some(index) = trimmed.map(|(raft, _)| raft.start) else { return Ok(()) };
-        let Operator { committed_us, has_seen_damage, .. } = &self.app.operator;
-        if *has_seen_damage || self.slots[m].damaged.is_some() || self.chaos.has_filled_disk {
+        let Some(&at_us) = self.app.operator.committed_us.get(&(group, index)) else {
+            return Ok(());
+        };
+        let was_short = self.checkers.short_of_space_until_us(Some(m)) >= Some(at_us);
+        if was_short || self.slots[m].damaged.is_some() {
             return Ok(());
         }
-        let Some(at_us) = committed_us.get(&(group, index)) else { return Ok(()) };
+
         let age_us = self.now_us - at_us;
         ensure!(
             age_us + MS >= self.slots[m].clock.true_us(RETENTION_MS * MS),

@@ -233,11 +233,12 @@ impl<'a> Scheduler<'a> {
             println!("the time budget ran out before all requested seeds had run");
         }
         println!("{}", crate::report::fault_counts(&totals.faults));
-        // Only the `members` tier collects these figures.
-        if !totals.pairs.is_empty() {
+        if !totals.counts.is_empty() {
             let counts: Vec<String> =
                 totals.counts.iter().map(|(what, n)| format!("{n} {what}")).collect();
             println!("checked: {}", counts.join(", "));
+        }
+        if !totals.pairs.is_empty() {
             println!("{}", crash_points::report(&totals.pairs));
         }
         let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();

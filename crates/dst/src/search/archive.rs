@@ -33,7 +33,7 @@ impl Entry {
 
 #[derive(Default)]
 pub struct Archive {
-    entries: [Vec<Entry>; 4],
+    entries: [Vec<Entry>; 5],
     positions: Map<(Kind, u64), usize>,
 }
 
@@ -84,6 +84,11 @@ impl Archive {
         // Otherwise the cheapest run would stay for ever, and the plans would grow alike.
         entry.cost = entry.cost.saturating_add(entry.cost / 8);
         Some(entry)
+    }
+
+    /// Returns a run for each probe that at most two runs have reached.
+    pub fn seeds_of_rare_probes(&self) -> impl Iterator<Item = &Seed> {
+        self.entries[Kind::Probe as usize].iter().filter(|it| it.runs <= 2).map(|it| &*it.seed)
     }
 
     pub fn count(&self, kind: Kind) -> usize {

@@ -2,12 +2,14 @@
 //!
 //! A run is either a new plan, or repeats an earlier run up to a moment at which that reached
 //! something rare, and continues with a fault, a delay or an operator's command (`plan::variation`). Often
-//! a burst of requests or a second command races with that.
+//! a burst of requests or a second command races with that. Two rare probes that one request has met count
+//! as something rare, and a branch often cancels that request or disturbs its member.
 //!
 //! Run number `n` depends only on the search's seed, its corpus, and the runs before `horizon(n)`.
 //! The runs in between can execute in parallel, and the number of cores changes nothing.
 
 mod archive;
+mod parts;
 pub mod simplify;
 
 use crate::coverage::{Features, Kind, Mark};
@@ -18,6 +20,8 @@ use crate::nemesis::log_uniform;
 use crate::plan::variation::{AGAIN, BRIEF, Branch, SMALL, TIMED, WITH};
 use crate::plan::{MEMBERS_MAX, MS, SECOND, Seed, pick};
 use archive::Archive;
+pub use parts::Part;
+use parts::Parts;
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -45,6 +49,9 @@ const INTERRUPTIONS: &[Fault] = &[
 ];
 /// What a branch does instead of an interruption, to change the order of two events.
 const DELAYS: &[Fault] = &[HeldMessage, HeldMessage, HeldWorker, HeldWorker, Burst];
+/// What a branch does to a request that is pending at its member.
+const DISRUPTIONS: &[Fault] =
+    &[Cancel, Cancel, Reset, Reset, Crash, IsolateLeader, Transfer, Pause, HeldMessage, HeldWorker];
 const COMMANDS: &[Fault] = &[
     OperatorStep,
     OperatorStep,
@@ -84,8 +91,8 @@ pub struct Space {
     pub epilogues: Vec<Fault>,
     /// The faults that a branch may inject.
     pub aims: Vec<Fault>,
-    /// Suffixes of the tier's own, which new plans get in turn.
-    pub parts: Vec<(&'static str, u64)>,
+    /// The parts among which new plans are divided.
+    pub parts: Vec<Part>,
     /// One new plan in this many is that of a timed run. With 0, none is.
     pub timed_one_in: u64,
 }
@@ -124,6 +131,7 @@ pub struct Search {
     space: Space,
     rng: Prng,
     archive: Archive,
+    parts: Parts,
     /// The seeds of an earlier search that have not run yet.
     inherited: VecDeque<Seed>,
     failed: Vec<Seed>,
@@ -154,6 +162,7 @@ impl Search {
             // A search that continues another must not draw the same plans again.
             rng: Prng::stream(seed ^ hash_bytes(format!("{corpus:?}").as_bytes()), "search"),
             seed,
+            parts: Parts::new(&space.parts),
             space,
             archive: Archive::default(),
             inherited: corpus.into(),
@@ -181,7 +190,7 @@ impl Search {
         }
 
         // At first, nearly every new plan reaches something new. That holds for each part of a tier.
-        let parts = BTreeSet::from_iter(&self.space.parts).len().max(1) as u64;
+        let parts = self.space.parts.len().max(1) as u64;
         let is_young = self.started < YOUNG_RUNS * parts;
         let is_new = self.rng.chance(if is_young { 9 } else { 4 }, 12);
         let derived = if is_new { None } else { self.derive() };
@@ -208,6 +217,7 @@ impl Search {
     fn learn_next(&mut self) -> Option<()> {
         let Finished { seed, features, cost, mattered } = self.waiting.remove(&self.learned)?;
         self.learned += 1;
+        self.parts.on_finished(&seed, cost);
         mattered.into_iter().for_each(|fault| *self.uses.entry(fault).or_default() += 1);
         match features {
             Some(features) => self.novel += u64::from(self.archive.add(seed, &features, cost)),
@@ -229,9 +239,8 @@ impl Search {
         if !self.plans.is_multiple_of(12) {
             seed.reseeded.push((BRIEF.to_owned(), 1));
         }
-        if !self.space.parts.is_empty() {
-            let (name, value) = self.space.parts[self.plans as usize % self.space.parts.len()];
-            seed.reseeded.push((name.to_owned(), value));
+        if let Some(part) = self.parts.choose(&self.archive) {
+            seed.reseeded.push(part);
         }
         if self.plans % EPILOGUE_INTERVAL == 1 && !self.space.epilogues.is_empty() {
             let turn = (self.plans / EPILOGUE_INTERVAL) as usize;
@@ -268,7 +277,15 @@ impl Search {
             true => Kind::UserProbe,
             false => pick(
                 &mut self.rng,
-                &[Kind::Probe, Kind::Probe, Kind::Probe, Kind::Probe, Kind::Order, Kind::State],
+                &[
+                    Kind::Probe,
+                    Kind::Probe,
+                    Kind::Probe,
+                    Kind::Pair,
+                    Kind::Pair,
+                    Kind::Order,
+                    Kind::State,
+                ],
             ),
         };
         let entry = self.archive.choose(kind, &mut self.rng)?;
@@ -295,12 +312,16 @@ impl Search {
     }
 
     /// Returns a branch, and then those that race with it.
-    fn aim_at(&mut self, mark: Mark) -> Vec<Branch> {
+    fn aim_at(&mut self, mut mark: Mark) -> Vec<Branch> {
         let Search { rng, space, .. } = self;
-        let family = pick(
+        let mut family = pick(
             rng,
             &[INTERRUPTIONS, INTERRUPTIONS, INTERRUPTIONS, DELAYS, DELAYS, COMMANDS, &space.aims],
         );
+        if mark.waiting.is_some() && rng.chance(1, 3) {
+            (family, mark.member) = (DISRUPTIONS, mark.waiting);
+        }
+
         let fault = Some(pick(rng, family)).filter(|fault| space.aims.contains(fault));
         let fault = fault.unwrap_or_else(|| pick(rng, &space.aims));
         let second_command = (family == COMMANDS && rng.chance(1, 2)).then(|| pick(rng, COMMANDS));
@@ -359,8 +380,10 @@ impl fmt::Display for Search {
         write!(
             f,
             "search QUORATE_SEARCH={seed} QUORATE_RUNS={started}: {plans} plans, {timed_plans} timed \
-             plans, {novel} runs that reached something new, {} orders of faults and probes, {} protocol states",
+             plans, {novel} runs that reached something new, {} orders of faults and probes, {} pairs on one \
+             request, {} protocol states",
             archive.count(Kind::Order),
+            archive.count(Kind::Pair),
             archive.count(Kind::State)
         )
     }

@@ -20,10 +20,8 @@ pub fn simplify(
         let has_fired = |fault: &_| outcome.faults.0.get(fault).is_some_and(|it| it.fired > 0);
         Vec::from_iter(space.faults.iter().copied().filter(has_fired))
     };
-    let mut parts = space.parts.clone();
+    let mut parts = Vec::from_iter(space.parts.iter().map(|part| part.suffix));
     parts.retain(|it| variation::value(seed, it.0).is_none());
-    parts.sort_unstable();
-    parts.dedup();
     let shorter = [(BRIEF, 1), (UNTIL, 8), (UNTIL, 4), (UNTIL, 2)];
     let settings =
         parts.into_iter().chain(shorter).map(|(name, value)| (name.to_owned(), Some(value)));

@@ -1,10 +1,11 @@
 //! Records who was present and who led during a timed run. `requests` and `elections` use that record.
 
 use super::paths::{Paths, Standard};
-use super::{Demand, LastingFaults, NEVER_US, Timing};
+use super::{Demand, Device, LastingFault, LastingFaults, NEVER_US, Request, Timing};
 use crate::faults::Fault;
-use quorate_engine::types::GroupId;
-use std::collections::{BTreeMap, BTreeSet};
+use quorate_engine::types::{GroupId, LogIndex};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 /// The election timeouts that a cluster gets to work around a fault that is not a plain failure.
@@ -12,8 +13,6 @@ const MASKING_ELECTIONS: u64 = 5;
 /// A transfer takes the successor's report, its last entries, its reply and the order to campaign across
 /// the old leader's link. A loss can delay each.
 const TRANSFER_HOPS: u64 = 4;
-/// The members compare their waits of this many election timeouts.
-const WINDOW_ELECTIONS: u64 = 8;
 
 /// How a member has left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,8 +21,10 @@ pub enum Absence {
     Stopping,
     /// Its process has ended, and its peers see the connections close.
     Closed,
-    /// It is frozen, or its machine has lost power.
+    /// Its machine has lost power.
     Silent,
+    /// Its process does not run, and later goes on with what it remembers.
+    Frozen,
     /// Its WAL waits for a disk that never answers, so it is part of no quorum that writes.
     Hung,
 }
@@ -53,6 +54,13 @@ pub(super) struct Tenure {
     pub until_us: u64,
 }
 
+/// The parts of a member that limit its unsaved writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Task {
+    Core,
+    Apply,
+}
+
 pub struct TimeChecker {
     pub timing: Timing,
     pub faults: LastingFaults,
@@ -72,12 +80,18 @@ pub struct TimeChecker {
     pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
     pub is_masking_checked: bool,
-    /// When a fault has first delayed a sync of each member's store. Until then, nothing reveals it.
-    pub(super) store_delayed_us: BTreeMap<usize, u64>,
+    /// By a member and the beginning of a fault of its store, when a checkpoint has first revealed that.
+    store_delayed_us: BTreeMap<(usize, u64), u64>,
+    /// Until when each task has last been short of memory.
+    short_of_memory_us: BTreeMap<(usize, Task), u64>,
+    /// The requests that have met a lasting fault, and those of them that had no bound below the timeout.
+    pub(super) bounded: Cell<(u64, u64)>,
     /// When each replica was first seen to be current after its member's latest start.
     pub(super) caught_up_us: BTreeMap<(GroupId, usize), u64>,
-    /// When a frozen member has last resumed.
-    thawed_us: Option<u64>,
+    /// For each group, the term of each member that takes itself for the leader.
+    pub(super) leading: BTreeMap<GroupId, BTreeMap<usize, u64>>,
+    /// The committed entries that each replica has yet to publish, with the times of their commits.
+    pub(super) unpublished: BTreeMap<(GroupId, usize), VecDeque<(LogIndex, u64)>>,
 }
 
 impl TimeChecker {
@@ -96,8 +110,11 @@ impl TimeChecker {
             snapshots: BTreeMap::new(),
             is_masking_checked: true,
             store_delayed_us: BTreeMap::new(),
+            short_of_memory_us: BTreeMap::new(),
             caught_up_us: BTreeMap::new(),
-            thawed_us: None,
+            bounded: Cell::default(),
+            leading: BTreeMap::new(),
+            unpublished: BTreeMap::new(),
         }
     }
 
@@ -107,8 +124,34 @@ impl TimeChecker {
         Paths {
             timing: &self.timing,
             standard,
-            faults: self.faults.begun_by(until_us).collect(),
+            faults: self.faults.between(from_us, until_us).collect(),
             present: (0..self.timing.members).filter(is_present).collect(),
+            with_memory: Vec::new(),
+        }
+    }
+
+    /// Like `paths`, but without the stalls and the lack of memory that have in fact not occurred.
+    pub(super) fn paths_met(&self, from_us: u64, until_us: u64) -> Paths<'_> {
+        let mut paths = self.paths(Standard::MembersUsed, from_us, until_us);
+
+        // The backlog of an earlier wait takes some time to clear.
+        let since_us = from_us.saturating_sub(self.timing.election_us / 2);
+        paths.faults.retain(|it| !it.is_between_stalls(since_us, until_us));
+
+        let was_short = |member: usize| {
+            let mut shortages = self.short_of_memory_us.iter();
+            shortages.any(|((at, _), until_us)| *at == member && since_us <= *until_us)
+        };
+        paths.with_memory.extend((0..self.timing.members).filter(|it| !was_short(*it)));
+        paths
+    }
+
+    /// Records whether `task` of `member` has to wait for a disk, so that its memory stays bounded.
+    pub(crate) fn on_memory(&mut self, now_us: u64, member: usize, task: Task, is_short: bool) {
+        if is_short {
+            self.short_of_memory_us.insert((member, task), NEVER_US);
+        } else if let Some(until_us) = self.short_of_memory_us.get_mut(&(member, task)) {
+            *until_us = now_us.min(*until_us);
         }
     }
 
@@ -132,6 +175,10 @@ impl TimeChecker {
         self.absences(member, from_us, until_us).all(|it| it.how == Absence::Hung)
     }
 
+    pub fn was_frozen(&self, member: usize, from_us: u64, until_us: u64) -> bool {
+        self.absences(member, from_us, until_us).any(|it| it.how == Absence::Frozen)
+    }
+
     /// Returns the member that has led `group` throughout the two times, if there is one.
     pub fn leader_during(&self, group: GroupId, from_us: u64, until_us: u64) -> Option<usize> {
         let mut tenures = self.tenures.get(&group)?.iter();
@@ -146,24 +193,35 @@ impl TimeChecker {
         let events = absences.chain(self.store_delayed_us.values().copied());
         let events = events.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
         let latest_us = onsets.chain(events).max().unwrap_or(0);
-        let mut noticed_us = latest_us + MASKING_ELECTIONS * self.timing.election_us;
 
         let lossy = self.faults.begun_by(now_us).filter(|it| it.fault == Fault::LossyLink);
         let transfer_us: u64 = lossy.map(|it| TRANSFER_HOPS * it.delay_us).sum();
-
-        // A frozen member gets the CPU and every message late. While that is remembered, it is not clearly
-        // better in either.
-        let is_starved = self.faults.begun_by(now_us).any(|it| it.fault == Fault::Starved);
-        let is_compared = is_starved || transfer_us > 0;
-        if let Some(thawed_us) = self.thawed_us.filter(|it| is_compared && *it <= now_us) {
-            let forgotten_us = thawed_us + WINDOW_ELECTIONS * self.timing.election_us;
-            noticed_us = noticed_us.max(forgotten_us + self.timing.election_us);
-        }
-        noticed_us + transfer_us
+        latest_us + MASKING_ELECTIONS * self.timing.election_us + transfer_us
     }
 
-    pub fn on_store_delayed(&mut self, now_us: u64, member: usize) {
-        self.store_delayed_us.entry(member).or_insert(now_us);
+    /// Records that `member` begins a checkpoint.
+    pub fn on_checkpoint(&mut self, now_us: u64, member: usize) {
+        for fault in self.faults.active(now_us) {
+            if fault.device() == Some(Device::Store) && fault.affects(member) {
+                self.store_delayed_us.entry((member, fault.from_us)).or_insert(now_us);
+            }
+        }
+    }
+
+    /// Records that `lasting` begins or ends.
+    pub fn on_fault(&mut self, now_us: u64, lasting: &LastingFault, begins: bool) {
+        for &member in lasting.members.iter().filter(|_| lasting.fault == Fault::HungWal) {
+            match begins {
+                true => self.on_absence(now_us, member, Absence::Hung),
+                false => self.end_absences(now_us, member, |how| how == Absence::Hung),
+            }
+        }
+    }
+
+    /// Returns the counts that a run reports.
+    pub fn counts(&self) -> [(&'static str, u64); 2] {
+        let (met, unbounded) = self.bounded.get();
+        [("requests under lasting faults", met), ("such requests without a bound", unbounded)]
     }
 
     pub fn on_single_event(&mut self, now_us: u64) {
@@ -185,10 +243,19 @@ impl TimeChecker {
         }
     }
 
-    /// Returns whether a replica of the group had failed between the two times.
-    pub(super) fn had_failed(&self, group: GroupId, from_us: u64, until_us: u64) -> bool {
-        let mut times = self.failures.iter().filter(|it| it.0 == group).map(|it| &it.2);
-        times.any(|time| time.start <= until_us && from_us < time.end)
+    /// Returns whether the request has met a failed replica at its own member, or at one that led meanwhile.
+    pub(super) fn has_met_failure(&self, request: &Request) -> bool {
+        let Request { group, member, began_us, ended_us, .. } = *request;
+        let has_led = |failed: usize| {
+            let mut tenures = self.tenures.get(&group).into_iter().flatten();
+            tenures
+                .any(|it| it.member == failed && it.from_us <= ended_us && began_us <= it.until_us)
+        };
+
+        self.failures.iter().any(|(of, failed, time)| {
+            let overlaps = time.start <= ended_us && began_us < time.end;
+            *of == group && overlaps && (*failed == member || has_led(*failed))
+        })
     }
 
     pub fn on_snapshot_offered(&mut self, now_us: u64, group: GroupId, member: usize) {
@@ -252,14 +319,8 @@ impl TimeChecker {
         each_us.filter(|us| *us < NEVER_US).max().unwrap_or(0)
     }
 
-    /// Records that `member` has a new process.
+    /// Records that `member` has a new process, or is no longer frozen. If its WAL was hung, it still is.
     pub fn on_return(&mut self, now_us: u64, member: usize) {
-        self.end_absences(now_us, member, |_| true);
-    }
-
-    /// Records that a frozen member runs again. If its WAL was hung, it still is.
-    pub fn on_thaw(&mut self, now_us: u64, member: usize) {
-        self.thawed_us = Some(now_us);
         self.end_absences(now_us, member, |how| how != Absence::Hung);
     }
 

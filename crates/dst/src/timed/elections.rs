@@ -1,10 +1,10 @@
 //! Checks why, how often and how fast each group changes its leader.
 
 use super::checker::{Away, Tenure};
-use super::fitness::HUNG_ELECTIONS;
 use super::paths::{Paths, Standard};
 use super::requests::FORMING_ELECTIONS;
-use super::{Absence, Demand, NEVER_US, TimeChecker, millis};
+use super::successors::{HUNG_ELECTIONS, MEMORY_ELECTIONS};
+use super::{Absence, Demand, NEVER_US, TimeChecker, Timing, millis};
 use crate::ensure;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -148,15 +148,32 @@ impl TimeChecker {
         terms.len() as u64
     }
 
-    /// Returns whether each other member is a tiebreaker, or has a disk that counts as hung at times.
-    fn is_only_one_fit(&self, member: usize, now_us: u64) -> bool {
-        let hung_us = HUNG_ELECTIONS * self.timing.election_us;
-        let is_unfit = |other: usize| {
-            let mut faults = self.faults.begun_by(now_us).filter(|it| it.affects(other));
-            self.tiebreakers.contains(&other)
-                || faults.any(|it| it.device().is_some() && it.delay_us >= hung_us)
+    /// Returns the number of leaders of the group that has had the most.
+    pub fn most_elections(&self) -> u64 {
+        self.tenures.keys().map(|group| self.elections(*group)).max().unwrap_or(0)
+    }
+
+    /// Returns the elections that one absence of a member in a crash loop may cause, if each other member
+    /// is a tiebreaker, or has a disk that counts as hung around that time.
+    fn stopgaps(&self, away: &Away) -> u64 {
+        let Timing { members, election_us, .. } = self.timing;
+        let remembered_us = away.from_us.saturating_sub(MEMORY_ELECTIONS * election_us);
+        let is_impaired = |other: &usize| {
+            let mut faults = self.faults.between(remembered_us, away.until_us);
+            faults.any(|it| {
+                it.affects(*other)
+                    && it.device().is_some()
+                    && it.delay_us >= HUNG_ELECTIONS * election_us
+            })
         };
-        (0..self.timing.members).filter(|other| *other != member).all(is_unfit)
+
+        let others = || (0..members).filter(|other| *other != away.member);
+        if !others().all(|other| is_impaired(&other) || self.tiebreakers.contains(&other)) {
+            return 0;
+        }
+
+        // The leadership goes away and back. In between, an impaired winner hands over to a better one.
+        2 + u64::from(others().any(|other| is_impaired(&other)))
     }
 
     /// Returns whether the other members with a WAL that works are too few for a quorum.
@@ -190,17 +207,15 @@ impl TimeChecker {
                 troubles += (1 + self.single_events) * (1 + u64::from(doublings));
 
                 // A cluster that has no quorum without the member may need an election after each crash.
-                let crashes = self.absences(lasting.members[0], 0, now_us).count() as u64;
-                if self.is_needed_for_quorum(lasting.members[0], now_us) {
-                    troubles += crashes;
-                } else if self.is_only_one_fit(lasting.members[0], now_us) {
-                    // The impaired member may win, hand over to the tiebreaker, and that give it back.
-                    stopgaps += 3 * crashes;
+                let crashes = self.absences(lasting.members[0], 0, now_us);
+                match self.is_needed_for_quorum(lasting.members[0], now_us) {
+                    true => troubles += crashes.count() as u64,
+                    false => stopgaps += crashes.map(|away| self.stopgaps(away)).sum::<u64>(),
                 }
             }
         }
 
-        let paths = self.paths(Standard::MembersUsed, now_us, now_us);
+        let paths = self.paths(Standard::MembersUsed, 0, now_us);
         let everyone = Paths { present: (0..self.timing.members).collect(), ..paths };
         let is_sound = everyone.present.iter().all(|it| everyone.is_steady(*it));
 
@@ -271,7 +286,7 @@ impl TimeChecker {
 
         let is_sound = paths.present.iter().all(|it| paths.is_steady(*it));
         let best = Paths { standard: Standard::BestQuorum, ..paths };
-        let can_elect = self.fit_leaders(&best, &[]).into_iter().any(|it| best.can_elect(it));
+        let can_elect = best.present.iter().any(|it| best.can_elect(*it));
 
         let lasting = self.faults.describe(now_us);
         let check = |until_us: u64, cause: &str| {

@@ -66,6 +66,8 @@ pub struct Timing {
     /// How long a member that has returned must stay before it can get the leadership back.
     pub healthy_us: u64,
     pub has_large_writes: bool,
+    /// Whether a member that cannot serve passes its clients' calls on to another, as the server does.
+    pub relays_calls: bool,
 }
 
 impl Timing {
@@ -86,6 +88,7 @@ impl Timing {
             redial_us: plan.tick_us,
             healthy_us: 5 * plan.tick_us,
             has_large_writes: plan.value_bytes_max >= LARGE_VALUE_BYTES,
+            relays_calls: false,
         }
     }
 }
@@ -106,12 +109,19 @@ pub struct Paths<'a> {
     pub faults: Vec<&'a LastingFault>,
     /// The members that run and have caught up.
     pub present: Vec<usize>,
+    /// The members that are known to have had memory for all their unsaved writes.
+    pub with_memory: Vec<usize>,
 }
 
 impl Paths<'_> {
     pub fn without(&self, member: usize) -> Paths<'_> {
         let present = self.present.iter().copied().filter(|it| *it != member).collect();
-        Paths { faults: self.faults.clone(), present, ..*self }
+        Paths {
+            faults: self.faults.clone(),
+            present,
+            with_memory: self.with_memory.clone(),
+            ..*self
+        }
     }
 
     pub fn delay_us(&self, is_hit: impl Fn(&LastingFault) -> bool) -> u64 {
@@ -150,6 +160,10 @@ impl Paths<'_> {
 
     /// Returns how long a write can wait for memory, which only a checkpoint frees.
     fn checkpoint_us(&self, member: usize) -> u64 {
+        if self.with_memory.contains(&member) {
+            return 0;
+        }
+
         // A starved process also waits for the CPU after each sync, but only large writes outrun that.
         let stall_us = if self.timing.has_large_writes { self.cpu_us(member) / 2 } else { 0 };
         let wait_us = CHECKPOINT_SYNCS * (self.disk_delay_us(member, Device::Store) + stall_us);

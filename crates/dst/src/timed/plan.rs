@@ -70,7 +70,7 @@ impl Plan {
         for lasting in LastingFaults::of(self).0 {
             let is_steady =
                 matches!(lasting.fault, Fault::SlowWal | Fault::Starved | Fault::DistantLink);
-            if is_steady && lasting.members.len() == self.members {
+            if is_steady && lasting.is_everywhere(self.members) {
                 round_trip_us += 2 * lasting.delay_us;
             }
         }

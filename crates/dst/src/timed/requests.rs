@@ -7,7 +7,7 @@ use super::paths::{Paths, Standard};
 use super::{Demand, LastingFault, NEVER_US, TimeChecker, millis};
 use crate::ensure;
 use crate::faults::Fault;
-use crate::kit::raft::Checked;
+use crate::kit::raft::{Checked, Violation};
 use crate::plan::SECOND;
 use quorate_engine::types::GroupId;
 use std::ops::Range;
@@ -70,26 +70,57 @@ impl Request {
 
 impl TimeChecker {
     pub fn check_request(&self, request: &Request) -> Checked {
-        if self.had_failed(request.group, request.began_us, request.ended_us) {
+        if self.has_met_failure(request) {
             return Ok(());
         }
 
         self.check_failure(request)?;
         self.check_timeout(request)?;
-        self.check_wait(request)
+        let due_us = self.check_bounds(request)?;
+        self.count(request, due_us);
+        Ok(())
     }
 
     /// Checks only that the faults explain how long the request has taken.
     pub fn check_wait(&self, request: &Request) -> Checked {
-        if self.cannot_catch_up(request) || self.awaits_overloaded_store(request) {
-            return Ok(());
+        self.check_bounds(request).map(drop)
+    }
+
+    /// Returns the earliest time by which a check demands the request's end.
+    fn check_bounds(&self, request: &Request) -> Result<u64, Violation> {
+        if self.cannot_catch_up(request)
+            || self.awaits_overloaded_store(request)
+            || self.is_lost_in_relay(request)
+        {
+            return Ok(NEVER_US);
+        }
+        let Some((from_us, until_us)) = self.attended(request) else { return Ok(NEVER_US) };
+
+        // What a fault has held up must go on once that fault is over.
+        let recoveries_us = self.faults.between(from_us, until_us).map(|it| it.recovered_us);
+        let mut due_us = NEVER_US;
+        for from_us in recoveries_us.filter(|it| *it < until_us).chain([from_us]) {
+            due_us = due_us.min(self.check_duration(request, from_us, until_us)?);
         }
 
-        self.check_duration(request)?;
         if self.is_masking_checked {
-            self.check_best_quorum(request)?;
+            due_us = due_us.min(self.check_best_quorum(request, from_us, until_us)?);
         }
-        Ok(())
+        Ok(due_us)
+    }
+
+    fn count(&self, request: &Request, due_us: u64) {
+        let Request { member, began_us, ended_us, .. } = *request;
+        let is_call =
+            !request.demands.iter().any(|it| matches!(it, Demand::Event | Demand::Expiry));
+        if is_call
+            && self.faults.active(began_us).next().is_some()
+            && self.has_run(member, began_us, ended_us)
+        {
+            let (met, unbounded) = self.bounded.get();
+            let is_unbounded = due_us >= began_us + self.timing.request_timeout_us;
+            self.bounded.set((met + 1, unbounded + u64::from(is_unbounded)));
+        }
     }
 
     fn lasting(&self, request: &Request) -> String {
@@ -105,13 +136,29 @@ impl TimeChecker {
             !matches!(request.end, RequestEnd::Failed(_))
                 || is_timed_out
                 || !self.was_present(member, began_us, ended_us)
-                || self.may_be_catching_up(member, ended_us),
+                || self.may_be_catching_up(member, ended_us)
+                || self.is_lost_in_relay(request),
             "needless-failure",
             "{}, before its timeout; the run has {}",
             request.describe(),
             self.lasting(request)
         );
         Ok(())
+    }
+
+    /// Returns whether the request is a write that a member with a bad disk may have passed on to a peer
+    /// that has gone away since. Nobody can tell then whether it has taken effect.
+    fn is_lost_in_relay(&self, request: &Request) -> bool {
+        let Request { member, began_us, ended_us, .. } = *request;
+        let mut faults = self.faults.between(began_us, ended_us);
+        let may_relay = self.timing.relays_calls
+            && faults.any(|it| it.affects(member) && it.device().is_some());
+        let mut peers = (0..self.timing.members).filter(|it| *it != member);
+
+        may_relay
+            && request.demands.contains(&Demand::Write)
+            && matches!(&request.end, RequestEnd::Failed(error) if error.contains("connection lost"))
+            && peers.any(|peer| !self.has_run(peer, began_us, ended_us))
     }
 
     /// A member that has started refuses some requests until a leader has confirmed that it is current.
@@ -139,7 +186,7 @@ impl TimeChecker {
     /// Without a WAL, it cannot tell the leader where its log ends.
     fn cannot_catch_up(&self, request: &Request) -> bool {
         let Request { member, ended_us, .. } = *request;
-        let mut faults = self.faults.begun_by(ended_us);
+        let mut faults = self.faults.between(request.began_us, ended_us);
         let is_hung = faults
             .any(|it| matches!(it.fault, Fault::HungStore | Fault::HungWal) && it.affects(member));
 
@@ -173,9 +220,15 @@ impl TimeChecker {
         (from_us < until_us).then_some((from_us, until_us))
     }
 
-    fn check_duration(&self, request: &Request) -> Checked {
-        let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
-        let paths = self.paths(Standard::MembersUsed, from_us, until_us);
+    fn check_duration(
+        &self,
+        request: &Request,
+        from_us: u64,
+        until_us: u64,
+    ) -> Result<u64, Violation> {
+        let paths = self.paths_met(from_us, until_us);
+        let whole_time = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
+        let mut due_us = NEVER_US;
 
         for tenure in self.tenures.get(&request.group).into_iter().flatten() {
             let leader = tenure.member;
@@ -188,11 +241,12 @@ impl TimeChecker {
             // No group is served until the root group has caught up, which may have another leader.
             let may_await_root =
                 request.group != GroupId::ROOT && self.may_be_catching_up(request.member, until_us);
-            if may_await_root || self.may_be_lost(request, &paths) {
+            if may_await_root || self.may_be_lost(request, &whole_time) {
                 continue;
             }
 
-            let ready_us = self.refetched_at_us(request, &paths).max(self.installed_at_us(request));
+            let ready_us =
+                self.refetched_at_us(request, &whole_time).max(self.installed_at_us(request));
             let start_us = from_us.max(self.settled_at_us(request, tenure)).max(ready_us);
             let bound_us = request.bound_us(&paths, leader);
             ensure!(
@@ -205,8 +259,11 @@ impl TimeChecker {
                 millis(start_us),
                 self.lasting(request)
             );
+            if until_us <= tenure.until_us {
+                due_us = due_us.min(start_us + bound_us);
+            }
         }
-        Ok(())
+        Ok(due_us)
     }
 
     /// Returns whether the request is a write that its member cannot safely resend.
@@ -263,8 +320,16 @@ impl TimeChecker {
 
     /// Returns when the leader has heard that a snapshot for `member` is installed, or should have.
     fn reported_at_us(&self, request: &Request, member: usize) -> u64 {
-        let limit_us = SNAPSHOT_ELECTIONS * self.timing.election_us;
-        let ends_us = self.snapshots_met(request, member).map(|it| it.end.min(it.start + limit_us));
+        let ends_us = self.snapshots_met(request, member).map(|transfer| {
+            // The leader waits for a voter's hash only if that voter is away or slow.
+            let until_us = transfer.start + self.timing.election_us;
+            let paths = self.paths(Standard::MembersUsed, transfer.start, until_us);
+            let can_answer = |voter| voter == member || paths.present.contains(&voter);
+            let is_prompt = paths.faults.is_empty() && (0..self.timing.members).all(can_answer);
+
+            let elections = if is_prompt { 1 } else { SNAPSHOT_ELECTIONS };
+            transfer.end.min(transfer.start + elections * self.timing.election_us)
+        });
 
         let paths = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
         let hops_us = (0..self.timing.members).map(|leader| paths.hop_us(member, leader));
@@ -330,6 +395,13 @@ impl TimeChecker {
         if self.may_be_catching_up(member, began_us) {
             limit_us += 2 * self.timing.election_us + 2 * SECOND;
         }
+
+        // Without a leader, a server's read waits for up to two timeouts, as the manual says.
+        let leader = self.leader_during(request.group, began_us, ended_us);
+        let is_led = leader.is_some_and(|it| paths.stays_in_touch(request.group, member, it));
+        if self.timing.relays_calls && request.demands == [Demand::Read] && !is_led {
+            limit_us += each_us;
+        }
         ensure!(
             ended_us - began_us <= limit_us,
             "request-hangs",
@@ -351,13 +423,17 @@ impl TimeChecker {
         is_write && request.end != RequestEnd::Served && leader.is_some_and(is_hung)
     }
 
-    fn check_best_quorum(&self, request: &Request) -> Checked {
-        let Some((from_us, until_us)) = self.attended(request) else { return Ok(()) };
+    fn check_best_quorum(
+        &self,
+        request: &Request,
+        from_us: u64,
+        until_us: u64,
+    ) -> Result<u64, Violation> {
         let paths = self.paths(Standard::BestQuorum, from_us, until_us);
 
         let is_only_crash_loop = paths.faults.iter().all(|it| it.fault == Fault::CrashLoop);
         if is_only_crash_loop || self.is_hidden_by_snapshot(request) {
-            return Ok(());
+            return Ok(NEVER_US);
         }
 
         // If no election can succeed, the best quorum is out of reach once the leader is lost.
@@ -370,7 +446,7 @@ impl TimeChecker {
         let is_handed_over = paths.faults.iter().any(is_hung)
             && self.leader_during(request.group, from_us, until_us).is_none();
         if !can_elect && (may_lose_leader || is_handed_over) {
-            return Ok(());
+            return Ok(NEVER_US);
         }
 
         let of_leader = |leader: usize| {
@@ -378,21 +454,33 @@ impl TimeChecker {
                 && paths.stays_in_touch(request.group, request.member, leader);
             if serves { request.bound_us(&paths, leader) } else { NEVER_US }
         };
-        let mut leaders = self.fit_leaders(&paths, &self.waiting_members(request.group, from_us));
+        let or_successor_us = |leader: usize| {
+            let successors = self.successors(&paths, (request.group, leader), from_us);
+            let instead_us = successors.into_iter().map(of_leader).max().unwrap_or(NEVER_US);
 
-        // A member that has returned can lead before it must have caught up.
-        let tenures = || self.tenures.get(&request.group).into_iter().flatten();
-        let met = tenures().filter(|it| it.from_us <= until_us && from_us < it.until_us);
-        let is_early = |leader: &usize| {
-            self.absences(*leader, from_us, until_us).any(|away| away.has_returned)
+            // As the manual says, distance alone is no reason to hand over.
+            let mut distant = self.paths(Standard::BestQuorum, from_us, until_us);
+            distant.faults.retain(|it| it.fault == Fault::DistantLink && it.affects(leader));
+            let is_distant = !distant.faults.is_empty();
+            let distance_us = if is_distant { request.bound_us(&distant, leader) } else { 0 };
+
+            of_leader(leader).min(instead_us + self.tolerance_us(&paths) + distance_us)
         };
-        leaders.extend(met.map(|it| it.member).filter(is_early));
-        let bound_us = leaders.into_iter().map(of_leader).max().unwrap_or(NEVER_US);
+
+        // If no member that can lead has done so meanwhile, any of them should have.
+        let tenures = || self.tenures.get(&request.group).into_iter().flatten();
+        let can_lead = |member: &usize| paths.round_us(*member, false) < NEVER_US;
+        let met = tenures().filter(|it| it.from_us <= until_us && from_us < it.until_us);
+        let mut leaders = Vec::from_iter(met.map(|it| it.member).filter(can_lead));
+        if leaders.is_empty() {
+            leaders.extend(paths.present.iter().copied().filter(can_lead));
+        }
+        let bound_us = leaders.into_iter().map(or_successor_us).max().unwrap_or(NEVER_US);
 
         // A request that meets a transfer or an election is checked once the new leader has settled.
         let latest = tenures().filter(|it| it.from_us <= until_us).max_by_key(|it| it.from_us);
         if latest.is_some_and(|tenure| !can_elect && self.cannot_commit(request, tenure)) {
-            return Ok(());
+            return Ok(NEVER_US);
         }
         let settled_us = latest.map_or(0, |tenure| {
             // Even a read waits for the leader's first entry, which may be behind another write.
@@ -415,7 +503,7 @@ impl TimeChecker {
             millis(bound_us),
             self.lasting(request)
         );
-        Ok(())
+        Ok(start_us + bound_us)
     }
 
     /// Checks a renewal that has found its timer ended, although that was to last until `due_us`.

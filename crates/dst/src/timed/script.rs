@@ -48,7 +48,7 @@ pub fn script(plan: &Plan, lasting: &LastingFaults) -> Vec<Disturbance> {
 
     for looping in lasting.0.iter().filter(|it| it.fault == Fault::CrashLoop) {
         let period_us = (looping.delay_us + looping.gap_us) as usize;
-        for at_us in (looping.from_us..plan.chaos_us).step_by(period_us) {
+        for at_us in (looping.from_us..looping.until_us.min(plan.chaos_us)).step_by(period_us) {
             let target = Target::Member(looping.members[0]);
             script.push(Disturbance {
                 at_us,

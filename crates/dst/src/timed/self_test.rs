@@ -24,6 +24,8 @@ fn checker(faulty: Option<(usize, Fault, u64)>) -> TimeChecker {
         members: vec![member],
         links: Vec::new(),
         from_us: SECOND,
+        until_us: NEVER_US,
+        recovered_us: NEVER_US,
         delay_us,
         gap_us: 2 * SECOND,
     });
@@ -47,6 +49,7 @@ fn request(demand: Demand, took_us: u64, end: RequestEnd) -> Request {
 }
 
 pub fn self_check() {
+    super::cost::self_check();
     check_requests();
     check_elections();
 }
@@ -88,6 +91,8 @@ fn check_requests() {
             members: vec![1, 2],
             links: Vec::new(),
             from_us: hung_us,
+            until_us: NEVER_US,
+            recovered_us: NEVER_US,
             delay_us: NEVER_US,
             gap_us: 0,
         });

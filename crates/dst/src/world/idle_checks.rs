@@ -53,14 +53,9 @@ impl<A: Application> World<A> {
         self.wait_for(rule!("no-service"), "a leader in every group", is_led)?;
         self.await_recoveries()?;
         self.check_priorities()?;
-        // Count how often members have stopped, because a stop excuses an election. A member may
-        // stop even while the cluster is idle: at the crash point requested for this run (`Point`),
-        // or when it finds injected damage.
-        let stops = |world: &World<A>| {
-            let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
-            (world.report.restarts, found.count())
-        };
-        let (mut terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
+        let (mut terms, began_us) = (self.terms(), self.now_us);
+        let leaders =
+            BTreeMap::from_iter(self.groups().into_iter().map(|it| (it, self.leader_of(it))));
         let placements = |world: &World<A>| -> BTreeMap<GroupId, _> {
             let placements = world.chaos.roster.root().catalogue.placements();
             placements.map(|(group, placement)| (group, placement.moves)).collect()
@@ -98,7 +93,8 @@ impl<A: Application> World<A> {
             // its work.
             let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
             if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
-                self.check_log_length(m)?;
+                let (inspection, member) = self.inspection(m);
+                inspection.check_log_length(&member.log.wal)?;
             }
         }
         self.check_groups_quiesce()?;
@@ -123,12 +119,25 @@ impl<A: Application> World<A> {
                 *term = now[group];
             }
         }
-        // Leaders may change when a member that has just joined receives its share of the
-        // keyspaces.
-        let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
+        // A member may stop even now, at the run's crash point or when it finds injected damage. One that has
+        // just started gets its share of the keyspaces.
+        let has_come_or_gone = |m: usize| {
+            let slot = &self.slots[m];
+            slot.live.is_none() || slot.started_us + self.plan.election_us() > began_us
+        };
+        for terms in [&mut terms, &mut now] {
+            terms.retain(|group, _| {
+                let voters = &self.checkers.safety.confs.newest(*group).voters;
+                let is_needed = |id: &NodeId| {
+                    voters.len() < 3
+                        && self.index_of(self.cluster, *id).is_some_and(has_come_or_gone)
+                };
+                let both = [leaders.get(group).copied().flatten(), self.leader_of(*group)];
+                !both.into_iter().flatten().any(has_come_or_gone) && !voters.iter().any(is_needed)
+            });
+        }
         ensure!(
-            (now == terms || is_new || stops(self) != stops_before)
-                && !is_corrupted("calm-election"),
+            now == terms && !is_corrupted("calm-election"),
             "calm-election",
             "the terms changed from {terms:?} to {now:?} without any fault"
         );
@@ -168,8 +177,8 @@ impl<A: Application> World<A> {
     }
 
     /// Returns whether a follower's heartbeat interval is so much shorter than the leader's that it
-    /// reports the leader as missing between two heartbeats. That keeps the group awake.
-    fn has_impatient_follower(&self, group: GroupId) -> bool {
+    /// has reported the leader as missing between two heartbeats, since `since_us`. That wakes the group.
+    fn has_impatient_follower(&self, group: GroupId, since_us: u64) -> bool {
         let Some(leader) = self.leader_of(group) else { return false };
         let heartbeat_ticks = |election_ticks: u32| u64::from(election_ticks / 3).clamp(1, 3);
         let (tick_us, election_ticks) = self.plan.timeouts_of(self.slots[leader].node);
@@ -179,6 +188,7 @@ impl<A: Application> World<A> {
         self.checkers.safety.confs.newest(group).members().iter().any(|follower| {
             let (tick_us, election_ticks) = self.plan.timeouts_of(*follower);
             heartbeat_ticks(election_ticks) * tick_us < heartbeat_us
+                && self.checkers.missed_us.get(&(group, *follower)) >= Some(&since_us)
         })
     }
 
@@ -216,6 +226,7 @@ impl<A: Application> World<A> {
 
     fn check_groups_quiesce(&mut self) -> Checked {
         for group in self.groups().into_iter().skip(1) {
+            let began_us = self.now_us;
             let waited = self.wait(Some(group), &mut |world, progress| {
                 // The group stays busy while the application's timers run out.
                 let (timers, time) = world.app.timers_left(group);
@@ -223,7 +234,7 @@ impl<A: Application> World<A> {
                 progress.remaining(Work("time left on timers", None, Some(group)), time as u64);
                 Ok(world.awake(group).is_empty()
                     || !world.groups().contains(&group)
-                    || world.has_impatient_follower(group))
+                    || world.has_impatient_follower(group, began_us))
             })?;
             let goal = format!("idle group {group} to quiesce on {:?}", self.awake(group));
             waited.or_fail(rule!("sleepless"), &goal)?;

@@ -1,14 +1,14 @@
 //! Starts and stops members, and runs their cores.
 
 use super::event::Event;
-use super::live_member::{DurableState, Live, MemberSetup, Work};
+use super::live_member::WAL_DIR;
+use super::live_member::{Live, MemberSetup, Work};
 use super::slot::{Condition, Gone};
 use super::{World, clock};
-use crate::checkers::invariants::is_corrupted;
-use crate::coverage::CoverageSample;
+use crate::coverage::unrecorded;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
-use crate::kit::raft::{Checked, RaftState};
+use crate::kit::raft::{Checked, LogShape};
 use crate::plan::MS;
 use crate::timed::Device;
 use crate::world::Application;
@@ -16,25 +16,23 @@ use crate::{broken, ensure};
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, BootError};
 use quorate_engine::core::action::{Action, StopReason};
-use quorate_engine::core::effect::Effect;
 use quorate_engine::io::MemDisk;
-use quorate_engine::multiraft::output::Stepped;
 use quorate_engine::types::{ClusterId, GroupId, Incarnation, NodeId, StorageError};
+use quorate_engine::witness::Step;
 use quorate_engine::workers::apply::ApplyWorkerStep;
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
-use quorate_raft::Role;
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 
 /// Interval between two calls of `Application::upkeep`.
 pub const UPKEEP_US: u64 = 100 * MS;
 
-/// A replica is checked before each of its effects, and otherwise at this interval. A check loads an
-/// evicted replica, so more frequent ones would keep the product from ever loading one itself.
-const FULL_CHECK_US: u64 = 2_000 * MS;
-
 /// Maximum duration of one apply step in a fault-free phase.
 const FAULT_FREE_APPLY_US: u64 = 3_000;
+
+type Logs = BTreeMap<GroupId, LogShape>;
 
 impl<A: Application> World<A> {
     pub(crate) fn boot_config(
@@ -49,21 +47,18 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Starts a member on `disk` without adding it to the cluster.
+    /// Starts a member on `disk` without adding it to the cluster. Also returns its durable logs.
     pub fn boot_apart(
         &self,
         setup: &MemberSetup,
         incarnation: Incarnation,
         disk: &MemDisk,
         process: u64,
-    ) -> Result<(Live<A::Machine>, DurableState), BootError> {
-        Live::start(
-            &self.plan,
-            setup,
-            incarnation,
-            disk,
-            self.boot_config(setup, incarnation, process),
-        )
+    ) -> Result<(Live<A::Machine>, Logs), BootError> {
+        let config = self.boot_config(setup, incarnation, process);
+        let live = Live::start(&self.plan, setup, incarnation, disk, config)?;
+        let logs = unrecorded(|| LogShape::read_all(Arc::new(disk.fork()), Path::new(WAL_DIR)))?;
+        Ok((live, logs))
     }
 
     pub fn live(&mut self, m: usize) -> &mut Live<A::Machine> {
@@ -110,16 +105,13 @@ impl<A: Application> World<A> {
         self.app.configure(m, &mut config);
         let booted = Live::start(&self.plan, &slot.setup, slot.incarnation, &slot.disk, config);
         self.report.effects.drain(m, &slot.disk);
-        let (live, found) = match booted {
+        let live = match booted {
             Ok(booted) => booted,
             Err(BootError::Storage(error)) => return self.storage_error(m, "boot", &error),
             Err(error) if slot.damaged.is_some() => return self.refuses_damage(m, &error),
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
-        let (node, wiped) = (slot.node, slot.wiped);
-        // `damaged` is true if disk damage was injected, even if the member has not read the
-        // damaged bytes yet.
-        let damaged = slot.damaged.is_some();
+
         let slot = &mut self.slots[m];
         slot.live = Some(live);
         slot.condition = Condition::Up;
@@ -129,43 +121,8 @@ impl<A: Application> World<A> {
         let clock = self.slots[m].clock;
         self.note(|| format!("{m} boots as process {process}, {}", clock.describe()));
         self.report.trace.word(process);
-        let there = self.live(m).applier().store().checkpoint();
-        let there = there + u64::from(is_corrupted("recovered-not-durable"));
-        let durable = found.checkpoint;
-        ensure!(
-            durable == Ok(there) || damaged,
-            "recovered-not-durable",
-            "member {m} starts with checkpoint {there}, but a power failure would leave \
-             {durable:?}"
-        );
-        ensure!(
-            found.older.is_ok() || damaged,
-            "older-checkpoint",
-            "member {m} starts with an unusable older checkpoint: {:?}",
-            found.older
-        );
-        let found = found.logs;
-        for (group, log) in &found {
-            let Some(raft_state) = self.live(m).raft_state(*group) else { continue };
-            // The term and vote in memory must equal those on disk. The exception is a sole voter,
-            // which starts an election at once and may not have synced its own vote yet.
-            let alone = raft_state.conf.voters == [node] && !raft_state.conf.is_joint();
-            let campaigns =
-                alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
-            ensure!(
-                raft_state.last == log.last()
-                    && (campaigns
-                        || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
-                "recovered-not-durable",
-                "member {m} group {group} starts with {raft_state:?}, but a power failure would \
-                 leave a Raft log that ends at {} and the hard state {:?}",
-                log.last(),
-                log.hard
-            );
-        }
-        if !wiped {
-            self.checkers.safety.on_recovered(node, found)?;
-        }
+        self.show(m, Step::Started)?;
+
         self.after(1 + (process * 7_919) % self.plan.tick_us, Event::Tick { m, p: process });
         if self.app.needs_upkeep() {
             let work = Work::Upkeep;
@@ -183,11 +140,8 @@ impl<A: Application> World<A> {
         slot.process = 0;
         slot.crash_in_effects = 0;
         slot.crash_at_pair = None;
-        let fault_bits = self.fault_bits();
-        for group in self.groups() {
-            let members = self.slots.len();
-            self.report.coverage.step(group, m, members, CoverageSample::default(), fault_bits);
-        }
+        self.report.coverage.on_exit(m);
+
         // Connected peers notice the closed connection, unless the link is cut.
         let node = self.slots[m].node;
         for other in 0..self.slots.len() {
@@ -214,13 +168,11 @@ impl<A: Application> World<A> {
     /// core's loop iteration ends. The iteration ends at once if `Plan::turn_us` is 0. Otherwise it
     /// first collects further actions for that many microseconds.
     pub fn act(&mut self, m: usize, action: Action<A::Machine>) -> Checked {
-        self.record_read(m, &action);
-        if let Action::SnapshotDurable { group, .. } = &action {
-            self.time_durable_snapshot(m, *group);
-        }
-
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
+        self.live(m).member.core.at(now_ms);
+        self.show(m, |member| Step::Handling(&member.core, &action))?;
+
         let live = self.live(m);
         live.handle(now_ms, action);
         if turn_us == 0 {
@@ -237,65 +189,31 @@ impl<A: Application> World<A> {
     pub fn end_iteration(&mut self, m: usize) -> Checked {
         self.step(m, Moment::Turn);
         let effects = self.live(m).end_iteration();
-        let now_us = self.now_us;
-        if !self.slots[m].settled || now_us >= self.live(m).full_check_at_us {
-            self.live(m).full_check_at_us = now_us + FULL_CHECK_US;
-            self.inspect(m, None)?;
-        } else if let Some(Effect::Roles { stepped, .. }) = effects.first() {
-            self.inspect(m, Some(stepped))?;
+        self.trace_state(m);
+        self.check_memory(m)?;
+        self.note_if_settled(m);
+
+        let news = self.show(m, |member| Step::Iterated(&member.core, &effects))?;
+        for (group, status) in &news.leaders {
+            self.app.check_leader(&self.checkers, self.now_us, &self.slots[m], *group, status)?;
         }
-        self.monitor_effects(m, &effects)?;
+        for (group, entry) in &news.commits {
+            self.on_commit(m, *group, entry)?;
+        }
         self.perform(m, effects)
     }
 
-    /// Checks the invariants of member `m` and of its replicas. `stepped` limits the check to the
-    /// groups that the core has just stepped, and `None` checks all groups.
-    fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
-        self.trace_state(m);
+    /// Records when a member has got the state of all its groups.
+    fn note_if_settled(&mut self, m: usize) {
         let slot = &self.slots[m];
-        let Some(live) = &slot.live else { return Ok(()) };
-        ensure!(
-            live.waiting() < 20_000,
-            "unbounded",
-            "member {m} has {} requests and jobs waiting",
-            live.waiting()
-        );
-        self.check_memory(m)?;
-        let slot = &self.slots[m];
-        let Some(live) = &slot.live else { return Ok(()) };
-        if slot.wiped {
-            return Ok(());
-        }
-        let mut filled = true;
-        for group in live.member.core.group_ids() {
-            if stepped.is_none_or(|stepped| stepped.contains_key(&group))
-                && let Some(status) = live.status(group)
-            {
-                self.checkers.check_replica(self.now_us, slot, live, group, &status)?;
-                if status.role == Role::Leader {
-                    self.app.check_leader(&self.checkers, self.now_us, slot, group, &status)?;
-                }
-                let sample = live.coverage_sample(group, &status);
-                let raft_state = RaftState::from(status);
-                filled &= !raft_state.conf.voters.is_empty();
-                self.checkers.safety.on_status(slot.process, slot.node, group, &raft_state)?;
-                if self.report.coverage.has_changed(group, m, sample) {
-                    self.report.coverage.step(
-                        group,
-                        m,
-                        self.slots.len(),
-                        sample,
-                        self.fault_bits(),
-                    );
-                }
-            }
-        }
-        if !slot.settled {
-            let there = live.group_ids();
-            let all = self.groups_on(m).iter().all(|group| there.contains(group));
-            self.slots[m].settled = filled && all;
-        }
-        Ok(())
+        let Some(live) = slot.live.as_ref().filter(|_| !slot.settled && !slot.wiped) else {
+            return;
+        };
+
+        let hosted = live.group_ids();
+        let is_filled = |group| live.status(group).is_none_or(|it| !it.conf.voters.is_empty());
+        self.slots[m].settled = hosted.iter().copied().all(is_filled)
+            && self.groups_on(m).iter().all(|group| hosted.contains(group));
     }
 
     /// Handles a member that stops by itself, and checks that it had a reason.

@@ -1,15 +1,13 @@
 //! One running member: its core, its workers, and a stand-in for its transport.
 
 use crate::checkers::monitors::Monitors;
-use crate::checkers::older_checkpoint::without_newest_meta;
-use crate::coverage::{CoverageSample, conf_kind, peer_phase, role, unrecorded};
 use crate::kit::disk::is_checkpointed;
+pub use crate::kit::disk::{STORE, WAL_DIR};
 use crate::kit::handshake;
 use crate::kit::handshake::Endpoint;
-use crate::kit::raft::{LogShape, RaftState};
+use crate::kit::raft::RaftState;
 use crate::kit::trace::hash_bytes;
 use crate::plan::{Plan, pick};
-use crate::world::latest_batch::LatestBatch;
 use crate::world::limits::with_small_limits;
 use quorate_engine::apply::Applier;
 use quorate_engine::apply::meta::GroupMeta;
@@ -31,17 +29,14 @@ use quorate_engine::types::{
 use quorate_engine::workers::apply::LentJob;
 use quorate_engine::{StateMachine, boot};
 use quorate_raft::{PeerState, PeerStatus};
-use quorate_storage::btree::{Store, StoreOptions};
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 pub const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
-pub const WAL_DIR: &str = "/data/member/wal";
-pub const STORE: &str = "/data/member/snap/db";
 pub const SCRUB_BYTES_PER_TICK: u64 = 64 << 10;
 
 /// The identity of a member, and the settings with which its data directory is created and opened.
@@ -147,24 +142,13 @@ pub struct Live<M: StateMachine> {
     /// When the WAL worker's latest step began, and the step of a checkpoint that is running.
     pub log_step_began_us: u64,
     pub store_step_began_us: Option<u64>,
-    /// The groups in which this process has applied an entry before it had synced it.
-    pub applied_early: BTreeSet<GroupId>,
-    pub latest_batch: LatestBatch,
-    /// Each group's commit index when the durable part of the WAL was last read.
-    pub commits_on_disk: BTreeMap<GroupId, LogIndex>,
     /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
-    /// The index of the latest Raft snapshot that the member offered for each group.
-    pub pinned: BTreeMap<GroupId, LogIndex>,
     /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
     pub is_iteration_end_due: bool,
-    /// When all replicas are checked next, whether or not they have changed.
-    pub full_check_at_us: u64,
     /// Bytes of B-tree nodes that compaction has changed since a checkpoint last began.
     pub dirtied_by_compaction: u64,
-    /// The checkpoints that have ended since the last step of a defragmentation that could go on.
-    pub checkpoints_since_defragmenting: u32,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
     /// The number of threads that share the apply worker.
@@ -184,18 +168,6 @@ pub struct Live<M: StateMachine> {
     /// these copies.
     published: BTreeMap<GroupId, ((LogIndex, u64), M::View)>,
     pub monitors: Monitors,
-    /// The Raft log entries that the replicas knew to be damaged when this process started.
-    pub damaged_at_start: BTreeSet<(GroupId, LogIndex, Term)>,
-}
-
-/// The state that would survive a power failure right after a member starts.
-pub struct DurableState {
-    pub logs: BTreeMap<GroupId, LogShape>,
-    /// The number of the latest checkpoint, or what is wrong with the store.
-    pub checkpoint: Result<u64, String>,
-    /// The result of verifying that the member could also start from the store's previous
-    /// checkpoint.
-    pub older: Result<(), String>,
 }
 
 impl<M: StateMachine> Live<M> {
@@ -236,7 +208,7 @@ impl<M: StateMachine> Live<M> {
         incarnation: Incarnation,
         disk: &MemDisk,
         config: BootConfig<M>,
-    ) -> Result<(Live<M>, DurableState), BootError> {
+    ) -> Result<Live<M>, BootError> {
         disk.set_folio_bytes(4096 << plan.stream("folio").below(8));
         let store_options = config.store;
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -263,15 +235,7 @@ impl<M: StateMachine> Live<M> {
         // The number differs between members, so equal replicas show that it changes no result.
         let mut rng = plan.stream(&format!("apply-threads-{}", member.core.config().origin));
         let apply_threads = pick(&mut rng, &[1, 1, 2, 4]);
-        // Read the state that would survive a power failure right now. The caller checks that the
-        // member's in-memory state equals it, because a member must start only from durable state.
-        let durable: Arc<dyn Disk> = Arc::new(disk.fork());
-        let checkpoint = unrecorded(|| durable_checkpoint(&durable, store_options));
-        let logs = unrecorded(|| LogShape::read_all(durable, Path::new(WAL_DIR)))?;
-        let older = unrecorded(|| {
-            without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs))
-        });
-        let found = DurableState { logs, checkpoint, older };
+
         let identity = LocalIdentity {
             cluster: setup.cluster,
             node: setup.node,
@@ -281,7 +245,6 @@ impl<M: StateMachine> Live<M> {
         };
         let mut live = Live {
             monitors: Monitors::default(),
-            damaged_at_start: damaged_entries(&member),
             member,
             endpoint: Endpoint::new(identity, setup.binary.supported),
             cache_bytes: store_options.cache_bytes,
@@ -290,16 +253,10 @@ impl<M: StateMachine> Live<M> {
             tick_due_us: None,
             log_step_began_us: 0,
             store_step_began_us: None,
-            applied_early: BTreeSet::new(),
-            latest_batch: LatestBatch::default(),
-            commits_on_disk: BTreeMap::new(),
             terms: BTreeMap::new(),
-            pinned: BTreeMap::new(),
             busy: [false; 3],
             is_iteration_end_due: false,
-            full_check_at_us: 0,
             dirtied_by_compaction: 0,
-            checkpoints_since_defragmenting: 0,
             roots: Default::default(),
             apply_threads,
             applying: Vec::new(),
@@ -312,7 +269,7 @@ impl<M: StateMachine> Live<M> {
 
         let root = live.root();
         live.follow_root(&root);
-        Ok((live, found))
+        Ok(live)
     }
 
     /// Returns the newest cluster version that the member's release supports.
@@ -433,7 +390,6 @@ impl<M: StateMachine> Live<M> {
             self.ticks += 1;
             self.member.store.server.tick(*now_ms);
         }
-        self.monitor_action(&action);
         self.member.core.handle(action);
     }
 
@@ -490,25 +446,6 @@ impl<M: StateMachine> Live<M> {
         let behind = |peer: &PeerStatus| peer.state == PeerState::Snapshot;
         self.member.core.is_fetching(group)
             || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
-    }
-
-    /// Summarizes this member's replica of `group`, which has this `status`, for state coverage.
-    pub fn coverage_sample(&self, group: GroupId, status: &quorate_raft::Status) -> CoverageSample {
-        let is_fetching = self.member.core.is_fetching(group);
-        let mut phases = u16::from(is_fetching || self.member.store.is_installing())
-            | u16::from(!status.transferee.is_none()) << 1;
-        for peer in &status.progress {
-            phases |= peer_phase(peer.state);
-        }
-        CoverageSample {
-            up: true,
-            role: role(status.role),
-            term: status.term,
-            last: status.last,
-            commit: status.commit,
-            phases,
-            conf: conf_kind(&status.conf),
-        }
     }
 
     pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
@@ -587,25 +524,4 @@ pub fn shake_hands<M: StateMachine>(
     b: &mut Live<M>,
 ) -> (Option<Refusal>, Option<Refusal>) {
     handshake::shake_hands(&mut a.endpoint, &mut b.endpoint)
-}
-
-fn damaged_entries<M: StateMachine>(member: &Engine<M>) -> BTreeSet<(GroupId, LogIndex, Term)> {
-    let mut damaged = BTreeSet::new();
-    for group in member.core.group_ids() {
-        if let Some(replica) = member.core.replica(group) {
-            damaged
-                .extend(replica.damaged_from(LogIndex::ZERO).map(|it| (group, it.index, it.term)));
-        }
-    }
-    damaged
-}
-
-fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64, String> {
-    let store = Store::open(disk.clone(), Path::new(STORE), options).map_err(|e| e.to_string())?;
-    let report = store.verify().map_err(|e| e.to_string())?;
-    if report.problems.is_empty() {
-        Ok(store.checkpoint())
-    } else {
-        Err(format!("checkpoint {} fails verification: {:?}", store.checkpoint(), report.problems))
-    }
 }

@@ -2,16 +2,16 @@
 
 use super::event::{Envelope, Event, Process};
 use super::{SLOTS_MAX, World};
+use crate::broken;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::kit::trace::Delivery;
 use crate::world::Application;
-use crate::{broken, ensure};
 use bytes::BytesMut;
 use quorate_engine::core::action::Action;
 use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::types::{GroupId, Message, MessageBody, NodeId};
+use quorate_engine::types::{GroupId, MessageBody, NodeId};
 use std::rc::Rc;
 
 /// Maximum number of duplicated messages held back for one member until it becomes leader. Beyond
@@ -36,23 +36,6 @@ impl<A: Application> World<A> {
                 format!("{node} sent a message to unknown member {to}")
             );
         };
-        if let NodeMessage::Raft(messages) = &message {
-            for message in messages {
-                ensure!(
-                    message.from == node && message.to == self.slots[to].node,
-                    "strange-address",
-                    "{node} sent member {to} a message with the wrong sender or receiver: \
-                     {message:?}"
-                );
-                if !self.slots[from].wiped {
-                    self.checkers.safety.on_send(node, message)?;
-                    self.check_raft_message(from, message)?;
-                }
-            }
-        }
-        if let NodeMessage::Repair(message) = &message {
-            self.check_repair_message(from, message)?;
-        }
         let p = self.slots[from].process;
         let whole = self.report.trace.is_on().then(|| message.clone());
         let (kept, full) =
@@ -218,26 +201,12 @@ impl<A: Application> World<A> {
         if !self.is_understood(to, what)? {
             return Ok(());
         }
-        if let NodeMessage::Raft(messages) = &**what {
-            self.record_vote_requests(to, messages);
-        }
         let action = Action::Frame {
             from: self.slots[from].node,
             incarnation: sender.0,
             message: (**what).clone(),
         };
         self.act(to, action)
-    }
-}
-
-impl<A: Application> World<A> {
-    /// Passes the vote requests in a frame to the safety checker, together with the last term and
-    /// index of the receiver's log.
-    fn record_vote_requests(&mut self, to: usize, messages: &[Message]) {
-        let slot = &self.slots[to];
-        let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };
-        let log_end = |group| live.status(group).map(|status| (status.last_term, status.last));
-        self.checkers.safety.votes.on_frame(slot.node, messages, log_end);
     }
 }
 

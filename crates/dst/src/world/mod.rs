@@ -11,18 +11,15 @@ pub mod checks;
 pub mod client;
 pub mod clock;
 pub mod cluster;
-mod core_monitors;
 mod crash_points;
 mod deadlines;
 mod decisions;
-mod durability;
-mod early_checks;
 mod effects;
 mod event;
 mod failover_checks;
 mod idle_checks;
 pub mod inject;
-mod latest_batch;
+mod inspection;
 mod lifecycle;
 pub mod limits;
 pub mod live_member;
@@ -35,6 +32,7 @@ mod tracing_hooks;
 
 pub mod workers;
 
+pub use crate::checkers::Checkers;
 pub use crate::kit::net::SLOTS_MAX;
 pub use application::{Application, CallKind, Ending, Probe, Stage, decode, decode_entry};
 pub use event::{Event, Process};
@@ -44,8 +42,6 @@ pub use messages::HeldDuplicate;
 pub use slot::{Condition, Gone, Slot};
 
 use crate::broken;
-use crate::checkers::early::EarlyCheckers;
-use crate::checkers::grace_periods::GracePeriods;
 use crate::checkers::invariants::is_corrupted;
 use crate::coverage::{Coverage, Mark};
 use crate::faults::crash_points::EffectPairCounts;
@@ -89,18 +85,10 @@ pub struct World<A: Application> {
 
     pub chaos: Chaos<A>,
     pub service: LivenessCheck,
-    /// The state of a timed run, until its faults end.
-    timed: Option<TimedRun>,
+    timed: TimedRun,
     pub checkers: Checkers,
     pub decisions: Decisions,
     pub report: Report,
-}
-
-/// The state of all checkers that follow a run.
-pub struct Checkers {
-    pub safety: Safety,
-    pub early: EarlyCheckers,
-    grace_periods: GracePeriods,
 }
 
 /// The trace, coverage and statistics that a run reports at its end.
@@ -146,11 +134,10 @@ impl<A: Application> World<A> {
             calls: Calls::default(),
             chaos: Chaos::new(&plan),
             service: LivenessCheck::default(),
-            timed: TimedRun::of::<A>(&plan),
+            timed: TimedRun::default(),
             checkers: Checkers {
-                safety: Safety::new(plan.groups, &initial_members),
-                early: EarlyCheckers::default(),
-                grace_periods: GracePeriods::new(plan.deleted_grace_us(), plan.drift_ppm()),
+                time: TimedRun::checker::<A>(&plan),
+                ..Checkers::new(Safety::new(plan.groups, &initial_members), plan.drift_ppm())
             },
             decisions: Decisions {
                 script,
@@ -280,6 +267,7 @@ impl<A: Application> World<A> {
         let first_us = self.chaos.nemesis.begin(&self.plan, from_us);
         self.schedule_act(first_us);
         self.chaos.is_on = true;
+        self.chaos.lasting.0.iter().for_each(|_| self.report.faults.fired(Fault::Episodes));
         self.start_upgrades();
         self.add_early_learner();
         let mut end_us = self.plan.faults_end_us();
@@ -376,8 +364,14 @@ impl<A: Application> World<A> {
             && !self.plan.is_timed
             && self.service.phase.is_none()
             && self.now_us < self.plan.faults_end_us();
-        self.report.coverage.mark = can_branch.then_some(Mark { at_us: self.now_us, member });
+        self.report.coverage.mark =
+            can_branch.then_some(Mark { at_us: self.now_us, member, waiting: None });
+        let changes_faults =
+            matches!(event, Event::Nemesis | Event::Act { .. } | Event::Wake { .. });
         let done = self.event(event);
+        if changes_faults {
+            self.report.coverage.active_faults = self.fault_bits();
+        }
         self.report.coverage.collect(self.now_us);
         self.trace_active_faults();
         done

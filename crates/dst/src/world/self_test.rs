@@ -10,6 +10,7 @@ use super::live_member::STORE;
 use super::{Slot, World};
 use crate::checkers::invariants;
 use crate::checkers::invariants::control::control;
+use crate::checkers::steps::News;
 use crate::faults::{Act, Fault};
 use crate::kit::invariants::catch_panic;
 use crate::kit::raft::Checked;
@@ -18,15 +19,18 @@ use crate::world::Application;
 use crate::world::inject::Phase as QuorumPhase;
 use quorate_engine::core::action::{Action, AnswerOf, StopReason, Token};
 use quorate_engine::core::effect::Effect;
+use quorate_engine::core::events::Event;
 use quorate_engine::io::{Disk, OpenMode};
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::repair::RepairEvent;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterReply, ConfChange, ConfChangeKind, Entry, GroupId, HardState, LogIndex, Message,
     MessageBody, NodeId, StorageError, Term,
 };
-use quorate_engine::workers::apply::ApplyWorkerJob;
+use quorate_engine::witness::Step;
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_storage::wal::Record;
 use std::cell::RefCell;
 use std::path::Path;
@@ -203,22 +207,31 @@ pub fn empty_store<A: SelfTested>(world: &World<A>, m: usize) {
     disk.overwrite(STORE, 2 * PAGE as u64, &vec![0; len - 2 * PAGE]);
 }
 
+fn check_log_length<A: SelfTested>(world: &mut World<A>) -> Checked {
+    let (inspection, member) = world.inspection(0);
+    inspection.check_log_length(&member.log.wal)
+}
+
+/// Shows the checkers an iteration of member 0's core that has this effect.
+fn iterate<A: SelfTested>(world: &mut World<A>, effect: Effect<A::Machine>) -> Checked {
+    let effects = [effect];
+    world.show(0, |member| Step::Iterated(&member.core, &effects)).map(drop)
+}
+
 fn files<A: SelfTested>() {
     with_corrupted_world::<A>("older-checkpoint", |world, corrupt| {
         if corrupt {
             empty_store(world, 0);
         }
-        // `check_older_checkpoint` runs its check only when the number of simulated events is a
-        // multiple of its sampling interval. So call it repeatedly, and add an event each time.
-        for _ in 0..1_000 {
-            world.check_older_checkpoint(0)?;
-            world.report.trace.event(world.now_us, 0);
-        }
-        Ok(())
+        world.inspection(0).0.check_older_checkpoint()
     });
     with_corrupted_world::<A>("log-before-store", |world, corrupt| {
         let index = if corrupt { LogIndex(u64::MAX) } else { LogIndex::ZERO };
-        world.check_discarded_log(0, &[Record::Trim { group: G, index, term: Term(1) }])
+        world.inspection(0).0.check_discarded_log(&[Record::Trim {
+            group: G,
+            index,
+            term: Term(1),
+        }])
     });
     with_corrupted_world::<A>("store-structure", |world, corrupt| {
         // Restart first, so that the check reads from the disk instead of the cache.
@@ -242,18 +255,22 @@ fn files<A: SelfTested>() {
         world.slots[0].damaged = Some(Fault::BitRot);
         world.storage_error(0, if corrupt { "apply" } else { "boot" }, &error(STORE))
     });
-    with_corrupted_observation::<A>("rename-not-durable", |world| world.check_log_length(0));
+    with_corrupted_observation::<A>("rename-not-durable", check_log_length);
     with_corrupted_observation::<A>("state-dropped", |world| world.check_unknown_tree(0, 0, true));
     with_corrupted_world::<A>("repair-reply", |world, corrupt| {
         use quorate_engine::repair::{EntryRequest, Holding, RepairMessage};
         let from = if corrupt { LogIndex(u64::MAX) } else { LogIndex(1) };
         let request = EntryRequest { group: G, round: 1, from, to: from, term: Term(1) };
         let (holding, committed) = (Holding::Trimmed, Default::default());
-        world.check_repair_message(0, &RepairMessage::EntryReply { request, holding, committed })
+        let reply = Box::new(RepairMessage::EntryReply { request, holding, committed });
+        iterate(
+            world,
+            Effect::Send { to: world.slots[1].node, message: NodeMessage::Repair(reply) },
+        )
     });
     with_corrupted_world::<A>("false-damage", |world, corrupt| {
         world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
-        world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))
+        world.perform(0, vec![Effect::Report(Event::Repair(RepairEvent::PageDamaged(G, 8192)))])
     });
 }
 
@@ -267,16 +284,22 @@ fn durability<A: SelfTested>() {
             world.checkers.safety.on_write(node, &[Record::HardState { group: G, hard }]);
             world.checkers.safety.on_synced(node);
         }
-        world.check_wal_on_disk(0)
+        world.inspection(0).0.check_wal_on_disk()
     });
     with_corrupted_world::<A>("not-durable", |world, corrupt| {
-        world.check_commit_on_disk(0, G, beyond(corrupt))
+        world.inspection(0).0.check_commit_on_disk(G, beyond(corrupt))
     });
     with_corrupted_world::<A>("not-durable", |world, corrupt| {
-        world.check_batches_on_disk(0, beyond(corrupt).0)
+        world.inspection(0).0.check_batches_on_disk(beyond(corrupt).0)
     });
     with_corrupted_world::<A>("not-durable", |world, corrupt| {
-        world.check_store_on_disk(0, "a self-test", &[(G, beyond(corrupt))])
+        world.inspection(0).0.check_checkpoint_holds(&[(G, beyond(corrupt))])
+    });
+    with_corrupted_world::<A>("not-durable", |world, corrupt| {
+        wait_until_converged(world)?;
+        let (inspection, member) = world.inspection(0);
+        let number = member.state.applier.store().checkpoint() + u64::from(corrupt);
+        inspection.check_store_on_disk((number, inspection.monitors.files.checkpoints[0].clone()))
     });
 }
 
@@ -286,7 +309,7 @@ fn bounds<A: SelfTested>() {
         let disk = world.slots[0].disk.clone();
         let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("the store exists");
         let _handles: Vec<_> = (0..if corrupt { 40 } else { 0 }).map(open).collect();
-        world.check_log_length(0)
+        check_log_length(world)
     });
     with_corrupted_observation::<A>("codec", |world| later(world, 200 * MS));
     with_corrupted_world::<A>("bad-message", |world, corrupt| {
@@ -310,7 +333,7 @@ fn bounds<A: SelfTested>() {
         // Send a message that names another member as its sender.
         let from = if corrupt { 2 } else { 0 };
         let message = heartbeat(world, from, 1);
-        world.send(0, world.slots[1].node, message)
+        iterate(world, Effect::Send { to: world.slots[1].node, message })
     });
 }
 
@@ -329,13 +352,13 @@ fn replicas<A: SelfTested>() {
             let mut root = (*world.chaos.roster.root).clone();
             root.members.remove(&gone);
             root.removed.insert(gone);
-            world.chaos.roster.root = root.into();
+            world.checkers.roots.insert(LogIndex(1_000_000), (root.into(), stays));
             let leaves =
                 ConfChange { changes: vec![(ConfChangeKind::Remove, gone)], ..Default::default() };
             let at = LogIndex(1_000_000);
             world.checkers.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
             let id = if corrupt == (kind == ConfChangeKind::Remove) { stays } else { gone };
-            world.on_conf_change(
+            world.inspection(0).0.check_conf_change(
                 group,
                 at.next(),
                 &ConfChange { changes: vec![(kind, id)], ..leaves },
@@ -348,8 +371,8 @@ fn replicas<A: SelfTested>() {
         if corrupt {
             other.members.pop_first();
         }
-        world.on_root(0, index, &root)?;
-        world.on_root(1, index, &other.into())
+        world.inspection(0).0.check_root(index, &root, &mut News::default())?;
+        world.inspection(1).0.check_root(index, &other.into(), &mut News::default())
     });
 }
 
@@ -372,7 +395,7 @@ fn check_clusters_refuse_each_other<A: SelfTested>() {
         world.slots[0].wiped = corrupt;
         let entries: Vec<Entry> = Vec::new();
         let job = ApplyWorkerJob::Apply(ApplyJob { group: G, entries });
-        world.perform(0, vec![Effect::State(job)])
+        iterate(world, Effect::State(job))
     });
     with_corrupted_observation::<A>("removed-accepted", |world| restart(world, 0));
     with_corrupted_observation::<A>("handshake-refused", |world| restart(world, 0));
@@ -438,12 +461,23 @@ fn space_and_idle<A: SelfTested>() {
         if corrupt {
             world.live(0).member.state.applier.defragment();
         }
-        world.perform(0, vec![Effect::State(ApplyWorkerJob::Defragment)])
+        let step = ApplyWorkerStep::Job(&ApplyWorkerJob::Defragment);
+        world.show(0, |member| Step::ApplyBegins(&member.state, step)).map(drop)
     });
     with_corrupted_world::<A>("told-too-early", |world, corrupt| {
         let index = LogIndex(if corrupt { u64::MAX } else { 1 });
         let answer = Ok(AnswerOf::Root { reply: ClusterReply::Done, index });
-        world.perform(0, vec![Effect::Answer { token: Token(u64::MAX >> 1), answer }])
+        iterate(world, Effect::Answer { token: Token(u64::MAX >> 1), answer })
+    });
+    with_corrupted_world::<A>("told-too-early", |world, corrupt| {
+        let (token, applied) = (Token(u64::MAX >> 1), LogIndex(if corrupt { u64::MAX } else { 1 }));
+        world.live(0).monitors.requests.insert(token.0, G);
+        let effect =
+            Effect::Answer { token, answer: Ok(AnswerOf::Barrier { applied, term: Term(1) }) };
+        world.show(0, |_| Step::Executing(&effect)).map(drop)
+    });
+    with_corrupted_world::<A>("publication-order", |world, corrupt| {
+        world.inspection(0).0.check_view(G, LogIndex(if corrupt { 1 } else { u64::MAX }))
     });
     for rule in ["restless", "calm-election", "leader-outranked"] {
         with_corrupted_observation::<A>(rule, |world| {

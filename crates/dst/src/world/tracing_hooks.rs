@@ -54,7 +54,7 @@ impl<A: Application> World<A> {
                 out.push(one(Fault::Wipe.name(), m));
             }
         }
-        for lasting in self.timed.iter().flat_map(|run| run.checker.faults.begun_by(self.now_us)) {
+        for lasting in self.chaos.lasting.active(self.now_us) {
             let name = lasting.fault.name();
             match lasting.fault {
                 // The network reports these.

@@ -2,24 +2,23 @@
 
 use super::live_member::{Applying, Live, Publishing, Work};
 use crate::checkers::early::publications;
+use crate::ensure;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::MS;
 use crate::world::{Application, Event, UPKEEP_US, World};
-use crate::{broken, ensure};
-use quorate_engine::apply::{AppliedBatch, UNKNOWN_HASH};
+use quorate_engine::apply::AppliedBatch;
 use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::{Effect, publish};
 use quorate_engine::core::events::Event as EngineEvent;
-use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::types::health::Resource;
-use quorate_engine::types::{GroupId, LogIndex, StorageError};
+use quorate_engine::types::{GroupId, StorageError};
+use quorate_engine::witness::Step;
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep, Background, LentJob};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
-use quorate_engine::workers::wal::{Maintenance, WalJob};
+use quorate_engine::workers::wal::WalJob;
 use quorate_storage::wal::Record;
-use std::cmp::Ordering;
 
 /// Time for a worker's result to reach another thread.
 const HAND_OVER_US: u64 = 20;
@@ -131,58 +130,29 @@ impl<A: Application> World<A> {
     }
 
     fn log_step(&mut self, m: usize) -> Done {
-        let (node, wiped) = (self.slots[m].node, self.slots[m].wiped);
         let live = self.live(m);
         live.busy[0] = false;
-        let mut enters_term = None;
-        let mut written = None;
-        match live.member.log.next() {
-            None => {
-                if !live.member.log.needs_upkeep() {
-                    return Ok(Ok(false));
-                }
-                let tidied = live.member.log.maintain();
-                if let Ok(Maintenance::Done) = &tidied {
-                    self.check_log_length(m)?;
-                }
-                return Ok(tidied.map(|_| false));
-            }
+        let enters_term = match live.member.log.next() {
+            None => return self.maintain_wal(m),
             Some(WalJob::Write(batch)) => {
-                let records = batch.batch.records.clone();
-                let mut enters = false;
-                for record in &records {
+                let mut enters_term = false;
+                for record in &batch.batch.records {
                     if let Record::HardState { group, hard } = record {
-                        enters |= live.terms.insert(*group, hard.term) != Some(hard.term);
+                        enters_term |= live.terms.insert(*group, hard.term) != Some(hard.term);
                     }
                 }
-                enters_term = Some(enters);
-                self.check_discarded_log(m, &records)?;
-                if !wiped {
-                    self.checkers.safety.on_write(node, &records);
-                }
-                self.check_installed_snapshots(m, &records)?;
-                written = Some(records);
+                Some(enters_term)
             }
-            Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
-                self.checkers.safety.on_discard(node, group, from)?;
-            }
-            Some(
-                WalJob::Sync(_)
-                | WalJob::Read(_)
-                | WalJob::ReadApplied { .. }
-                | WalJob::Measure { .. }
-                | WalJob::Repair(_),
-            ) => {}
-        }
-        let unsynced_before = self.slots[m].disk.unsynced_bytes();
+            Some(_) => None,
+        };
+
+        self.show(m, |member| Step::WalJobBegins(&member.log))?;
         let outcome = match self.live(m).member.log.step() {
             Ok(outcome) => outcome,
             Err(error) => return Ok(Err(error)),
         };
-        let unsynced = self.slots[m].disk.unsynced_bytes();
-        if let Some(records) = written {
-            self.live(m).latest_batch.on_write(&records, unsynced.saturating_sub(unsynced_before));
-        }
+        self.show(m, |member| Step::WalJobEnded(&member.log, outcome.as_ref()))?;
+
         if let Some(enters_term) = enters_term {
             if let Some(for_us) = self.slots[m].stall_us.take() {
                 self.stall(m, for_us);
@@ -190,12 +160,6 @@ impl<A: Application> World<A> {
             self.stall_log(m, enters_term);
         }
         let Some(action) = outcome else { return Ok(Ok(false)) };
-        if let Action::Repair(RepairAction::EntriesReplaced(group, entries)) = &action {
-            self.checkers.safety.on_repaired(node, *group, entries);
-        }
-        if let Action::Repair(RepairAction::BatchesCounted(Some(batches))) = action {
-            self.check_wal_length(m, batches)?;
-        }
         if self.crashes_before(m, Moment::Tell) {
             return Ok(Ok(true));
         }
@@ -203,16 +167,24 @@ impl<A: Application> World<A> {
             self.deliver(m, action);
             return Ok(Ok(false));
         }
-        if !wiped {
-            self.checkers.safety.on_synced(node);
-            self.check_sync(m, unsynced_before.saturating_sub(unsynced))?;
-        }
+
         // In production, the thread that has synced goes on to step the core.
         let began_us = self.live(m).log_step_began_us;
         self.report_delay(m, Resource::Wal, began_us);
         self.act(m, action)?;
         self.schedule_workers(m);
         Ok(Ok(true))
+    }
+
+    fn maintain_wal(&mut self, m: usize) -> Done {
+        let worker = &mut self.live(m).member.log;
+        if worker.needs_upkeep() {
+            match worker.maintain() {
+                Ok(done) => self.show(m, |member| Step::WalMaintained(&member.log, &done))?,
+                Err(error) => return Ok(Err(error)),
+            };
+        }
+        Ok(Ok(false))
     }
 
     fn may_quarantine(&self, m: usize) -> bool {
@@ -232,7 +204,7 @@ impl<A: Application> World<A> {
         let effects = live.member.state.set_aside_hung(now_ms);
         live.drop_views();
         match effects {
-            Ok(effects) => self.hand_over(m, effects, (LogIndex::ZERO, false), None),
+            Ok(effects) => self.hand_over(m, effects, false, None),
             Err(error) => Ok(Err(error)),
         }
     }
@@ -272,36 +244,22 @@ impl<A: Application> World<A> {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let may_quarantine = self.may_quarantine(m);
         self.live(m).member.state.update_pacing(now_ms);
-        let step = self.live(m).member.state.next(now_ms);
-        let compacted = match step {
-            Some(ApplyWorkerStep::Background(Background::Compaction(group))) => Some(group),
-            _ => None,
-        };
-        let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
-        // A request replaces an automatic defragmentation, and waits for checkpoints of its own.
-        if matches!(
-            step,
-            Some(
-                ApplyWorkerStep::Background(Background::Defragmentation)
-                    | ApplyWorkerStep::Job(ApplyWorkerJob::Defragment)
-            )
-        ) {
-            self.live(m).checkpoints_since_defragmenting = 0;
-        }
-        if let Some(group) = compacted {
-            self.check_compaction_waits(m)?;
-            if self.live(m).applier().compaction(group).is_converting {
-                self.report.coverage.reached("values-converted");
+        let (mut inspection, member) = self.inspection(m);
+        if let Some(step) = member.state.next(now_ms) {
+            let compacts = matches!(step, ApplyWorkerStep::Background(Background::Compaction(_)));
+            inspection.check(Step::ApplyBegins(&member.state, step))?;
+            if compacts {
+                self.check_compaction_waits(m)?;
             }
         }
+
         let live = self.slots[m].live.as_mut().expect("the member is up");
         let was_running = live.applier().is_checkpoint_running();
-        let (mut before, mut took_steps) = (LogIndex::ZERO, false);
+        let mut took_steps = false;
         if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
             live.member.state.next(now_ms)
         {
             let group = job.group;
-            before = live.applied(group);
             took_steps = live.applier().has_unfinished_command(group);
             if let Some(machine) = live.member.state.applier.machine_mut(group) {
                 self.app.before_apply(m, group, machine);
@@ -320,14 +278,7 @@ impl<A: Application> World<A> {
         if !was_running && live.applier().is_checkpoint_running() {
             live.dirtied_by_compaction = 0;
         }
-        if ends_checkpoint {
-            if self.live(m).has_unfinished_command() {
-                self.report.coverage.reached("large-command-with-checkpoint");
-            }
-            self.check_shrinks(m)?;
-            self.check_defragments(m)?;
-        }
-        self.hand_over(m, effects, (before, took_steps), None)
+        self.hand_over(m, effects, took_steps, None)
     }
 
     /// Lets a thread run a job. With several threads, other steps can run before it ends.
@@ -359,7 +310,7 @@ impl<A: Application> World<A> {
         }
         let p = self.slots[m].process;
         self.at(ends_us, Event::Work { m, p, work: Work::Apply });
-        self.hand_over(m, effects, (LogIndex::ZERO, false), None)
+        self.hand_over(m, effects, false, None)
     }
 
     /// Runs the job at position `at`. `effects` are those that precede its own.
@@ -370,7 +321,7 @@ impl<A: Application> World<A> {
             live.keep_views();
         }
         let Applying { mut job, took_steps, .. } = live.applying.remove(at);
-        let (group, before) = (job.group(), job.applied());
+        let group = job.group();
         let dirty_before = live.applier().store().sizes().dirty_bytes;
         job.run();
         let dirtied = live.applier().store().sizes().dirty_bytes.saturating_sub(dirty_before);
@@ -393,21 +344,24 @@ impl<A: Application> World<A> {
             live.dirtied_by_compaction += dirtied;
         }
         live.drop_views();
-        self.hand_over(m, effects, (before, took_steps), Some(group))
+        self.hand_over(m, effects, took_steps, Some(group))
     }
 
-    /// Checks a step's batch, which began after the index `before`, and schedules its effects. Until
-    /// they have run, the `held` group has no other step. If there is none, the worker has none.
+    /// Checks a step, and schedules its effects. Until they have run, the `held` group has no other
+    /// step. If there is none, the worker has none.
     fn hand_over(
         &mut self,
         m: usize,
         effects: Vec<Effect<A::Machine>>,
-        (before, took_steps): (LogIndex, bool),
+        took_steps: bool,
         held: Option<GroupId>,
     ) -> Done {
-        if held.is_some_and(|group| self.live(m).applier().has_unfinished_command(group)) {
-            self.report.coverage.reached("large-command-paused");
+        let news = self.show(m, |member| Step::Applied(&member.state, &effects))?;
+        for group in news.new_groups {
+            self.app.add_group(group)?;
+            self.report.faults.mattered(Fault::CreateGroup);
         }
+
         let mut next = Vec::new();
         let mut unlocked = 0;
         let taken = self.live(m).unpublished();
@@ -416,7 +370,7 @@ impl<A: Application> World<A> {
             match effect {
                 Effect::Publish(batch) => {
                     A::on_applied(self, m, &batch, took_steps)?;
-                    self.applied(m, &batch, before)?;
+                    self.applied(m, &batch)?;
                     publications::check_is_free(m, "publishes a batch of", batch.group, &taken)?;
                     let published = publish(batch);
                     publications::check_view_is_first(m, &published)?;
@@ -442,40 +396,11 @@ impl<A: Application> World<A> {
         Ok(Ok(false))
     }
 
-    /// Checks a replica after it has applied a batch. Its state must equal that of every other
-    /// replica at this index.
-    fn applied(&mut self, m: usize, batch: &AppliedBatch<A::Machine>, before: LogIndex) -> Checked {
-        let node = self.slots[m].node;
-        let group = batch.group;
-        self.time_applied(m, group, batch.index)?;
+    /// Follows a batch that a replica has applied.
+    fn applied(&mut self, m: usize, batch: &AppliedBatch<A::Machine>) -> Checked {
         self.exempt_compactions(m, batch);
-
-        // Skip configuration changes that the replica had already applied (up to index `before`).
-        // It does not decide again whether to accept those, so there is no decision to check.
-        for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
-            let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
-            self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
-            change.iter().try_for_each(|change| self.on_conf_change(group, *index, change))?;
-            match self.checkers.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
-                Ordering::Greater => self.report.coverage.reached("demotion-begun"),
-                Ordering::Less => self.report.coverage.reached("demotion-ended"),
-                Ordering::Equal => {}
-            }
-        }
-        let Some((index, hash)) = self.live(m).state_hash(group) else {
-            return broken!("state-equality", format!("{node} has no state for group {group}"));
-        };
-        self.report.trace.word(hash);
-        if hash != UNKNOWN_HASH && hash != 0 {
-            self.checkers.safety.on_state(node, group, index, hash)?;
-        }
-        if let Some(root) = &batch.root {
-            self.on_root(m, batch.index, root)?;
-        }
-        if batch.root.is_some() || !batch.confs.is_empty() {
-            self.check_holders()?;
-        }
-        Ok(())
+        self.report.trace.word(batch.state_hash);
+        batch.root.as_ref().map_or(Ok(()), |root| self.on_root(m, batch.index, root))
     }
 
     fn store_step(&mut self, m: usize) -> Done {
@@ -486,67 +411,31 @@ impl<A: Application> World<A> {
             Ok(effects) => effects,
             Err(error) => return Ok(Err(error)),
         };
-        if self.live(m).member.store.is_saving() {
-            self.check_older_checkpoint(m)?;
-        }
-        if effects.iter().any(|it| matches!(it, Effect::State(ApplyWorkerJob::Saved(_)))) {
-            self.check_wal_is_ahead(m)?;
-        }
+        self.show(m, |_| Step::Stored(&effects))?;
         self.perform(m, effects)?;
         Ok(Ok(true))
     }
 
-    /// Handles an event that member `m` writes to its log output. Fails if the event reveals a
-    /// violation, and records the event for coverage.
+    /// Follows an event that member `m` writes to its log output.
     pub(crate) fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
         match event {
-            EngineEvent::SnapshotOffered { group, to, meta } => {
-                self.time_snapshot_offer(*group, *to);
-                let pinned = &mut self.live(m).pinned;
-                pinned.insert(*group, meta.index);
-                if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
-                    self.report.coverage.reached("pins-at-one-index");
-                }
-            }
             EngineEvent::SnapshotInstalled { group, meta } => {
                 self.report.snapshots += 1;
-                self.time_snapshot(m, *group);
-                self.report.coverage.reached("snapshot-installed");
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
-            EngineEvent::Checkpointed(_) => self.report.coverage.reached("checkpoint-finished"),
             EngineEvent::Defragmented { done, .. } => {
-                self.report.coverage.reached("defragmented");
                 self.note(|| format!("{m} is defragmented: {done:?}"));
                 if done.asked {
                     self.report.faults.mattered(Fault::Defragment);
                 }
             }
-            EngineEvent::SpaceRecovered(group) => {
-                self.report.coverage.reached("room-again");
-                self.note(|| format!("{m} has free space again for group {group}"));
-            }
             EngineEvent::DiskChanged(report) => self.disk_reported(m, report),
-            EngineEvent::SnapshotTooLarge(group) => {
-                self.note(|| format!("{m} has no free space for group {group}"))
-            }
-            EngineEvent::TransferFailed(group, cause) => {
-                self.report.coverage.reached("managed/transfer-failed");
-                self.note(|| format!("{m} group {group}: a snapshot fails: {cause}"));
-            }
             EngineEvent::Repair(event) => self.on_repair_event(m, event)?,
-            EngineEvent::Raft(group, note) => self.on_raft_event(m, *group, note)?,
-
-            EngineEvent::HashMismatch(..)
+            EngineEvent::Raft(group, note) => self.note(|| format!("{m} group {group}: {note}")),
+            EngineEvent::Checkpointed(_)
             | EngineEvent::Compacted(_)
             | EngineEvent::DefragmentationStarted { .. } => {}
-            news => {
-                if let EngineEvent::LeaderTransferBegun { group, to, .. } = *news {
-                    self.time_transfer(group, to);
-                }
-                self.report.coverage.reached(news.name());
-                self.note(|| format!("{m} reports {news:?}"));
-            }
+            news => self.note(|| format!("{m} reports {news:?}")),
         }
         Ok(())
     }

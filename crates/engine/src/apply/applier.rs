@@ -175,6 +175,11 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    /// Returns whether changes wait for the running checkpoint to free memory.
+    pub fn is_overfull(&self) -> bool {
+        self.checkpoints.is_overfull(&self.facts())
+    }
+
     /// Returns the current disk and memory usage.
     pub fn pressure(&self) -> Pressure {
         let sizes = self.store.sizes();

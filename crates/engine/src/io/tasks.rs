@@ -1,6 +1,7 @@
 //! Spawning and aborting async tasks.
 
 use super::BoxFuture;
+use std::any::Any;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,6 +45,22 @@ pub trait Tasks: Send + Sync {
     /// its sockets.
     fn can_lend_sockets(&self) -> bool {
         false
+    }
+
+    /// Returns the functions to which a simulated process shows what it does. Each is known by its type.
+    fn witnesses(&self) -> &[Box<dyn Any + Send + Sync>] {
+        &[]
+    }
+}
+
+impl dyn Tasks + '_ {
+    /// Returns the witness of type `W`. A build without the feature `inside` does not even look.
+    #[inline(always)]
+    pub(crate) fn witness<W: Any>(&self) -> Option<&W> {
+        if !cfg!(feature = "inside") {
+            return None;
+        }
+        self.witnesses().iter().find_map(|witness| witness.downcast_ref())
     }
 }
 

@@ -147,6 +147,13 @@ pub trait Frontend: Sized + Send + Sync + 'static {
         true
     }
 
+    /// Returns whether this member has shown its clients a newer state of the group than its own replica
+    /// has, by passing on another member's answers. The member would forget that in an eviction or a
+    /// restart, so the group then stays in memory, and must catch up after a restart.
+    fn is_behind_its_clients(slot: &GroupSlot<Self>) -> bool {
+        false
+    }
+
     /// Runs just before readers can see `view`.
     fn on_view(slot: &Self::Slot, view: &ViewOf<Self>) {}
 

@@ -17,6 +17,7 @@ use crate::multiraft::output::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
 use crate::types::GroupId;
 use crate::types::limits::scaled_timeout_ms;
+use crate::witness::{Step, show};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,6 +59,8 @@ pub async fn start<F: Frontend>(
     data_dir: &Path,
     peers: PeerConfig,
 ) -> Result<Running<F>, OpenError> {
+    show(&*io.tasks, || Step::Started(&engine));
+
     let &CoreConfig { cluster, node, incarnation, origin, .. } = engine.core.config();
     let PeerConfig { listen, peer_urls, ask, server_version } = peers;
     let applier = &engine.state.applier;

@@ -35,6 +35,7 @@ use crate::io::threads::LIMIT_HINT;
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
 use crate::repair::RepairEvent;
 use crate::types::{GroupId, LogIndex, StorageError};
+use crate::witness::{Step, show};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::workers::store::{LentTransfer, StoreJob, StoreStep, StoreWorker};
 use apply_threads::IdleThreads;
@@ -56,10 +57,10 @@ const PACING_MAX: Duration = Duration::from_secs(5);
 /// fetching them, and saves the member's history. Neither has a deadline.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
-/// Each group's last log index, recorded by the last core task that exits.
 /// The right to step the core.
 type CoreClaim<'a, F> = super::mailbox::Claim<'a, Action<<F as Frontend>::Machine>>;
 
+/// Each group's last log index, recorded by the last core task that exits.
 type LogEnds = Arc<Mutex<Vec<(GroupId, LogIndex)>>>;
 
 /// The tasks of a running member.
@@ -107,7 +108,12 @@ impl<F: Frontend> Running<F> {
     pub(super) fn final_positions(&self) -> Vec<Position> {
         let position = |&(group, last): &(GroupId, LogIndex)| {
             let applied = self.shared.applied(group)?;
-            self.shared.is_current(group).then_some(Position { group, applied, last })
+            let is_behind = self.shared.slot(group).is_some_and(|it| F::is_behind_its_clients(&it));
+            (self.shared.is_current(group) && !is_behind).then_some(Position {
+                group,
+                applied,
+                last,
+            })
         };
         lock(&self.log_ends).iter().filter_map(position).collect()
     }
@@ -222,6 +228,8 @@ impl<F: Frontend> Router<F> {
     /// batch.
     fn execute(&self, effect: Effect<F::Machine>, answered: &mut WakeBatch<F::Machine>) {
         let shared = &self.shared;
+        show(&*shared.io.tasks, || Step::Executing(&effect));
+
         match effect {
             Effect::Core(action) => shared.core.send(action),
             Effect::State(job) => shared.state.send(job),
@@ -328,6 +336,7 @@ impl<F: Frontend> StoreTask<F> {
         );
         let operation = (!is_transfer).then(|| self.router.store_operations.begin());
         let effects = self.worker.step()?;
+        show(&*shared.io.tasks, || Step::Stored(&effects));
         wait_for_disk(&*shared.io.tasks).await;
         drop(operation);
 

@@ -271,6 +271,7 @@ async fn run_handshake(
             drop(callers.try_send(UnknownCaller { hello: hello.clone(), is_proven: false }));
         }
 
+        ctx.show_refusal(&refusal);
         let message = match refusal {
             Refusal::ClusterIdMismatch { .. } => "request cluster ID mismatch",
             _ => "refused a remote peer",

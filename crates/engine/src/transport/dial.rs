@@ -338,6 +338,7 @@ async fn run_handshake(
         }
     };
 
+    ctx.show_refusal(&refusal);
     let message = match refusal {
         Refusal::ClusterIdMismatch { .. } => {
             "request sent was ignored by remote peer due to cluster ID mismatch"

@@ -58,6 +58,6 @@ pub use handshake::{
 pub(crate) use hello::keyed;
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
-pub use state::Tunnel;
 pub(crate) use state::UnknownCaller;
+pub use state::{RefusalWitness, Tunnel};
 pub use timeouts::Timeouts;

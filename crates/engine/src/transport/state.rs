@@ -5,7 +5,7 @@ use super::book::PeerBook;
 use super::dial_back::DialBacks;
 use super::direct::DirectWriter;
 use super::event::Sink;
-use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
+use super::handshake::{DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind};
 use super::outbox::Outbox;
 use super::rate_limit::RateLimiter;
 use super::timeouts::Timeouts;
@@ -29,6 +29,9 @@ pub(super) struct Counters {
     pub receive_failures: AtomicU64,
 }
 
+/// Sees the handshakes of a simulated process that are refused.
+pub type RefusalWitness = Box<dyn Fn(&Refusal) + Send + Sync>;
+
 /// State shared by all of the transport's tasks.
 pub(super) struct Context {
     pub io: Io,
@@ -50,6 +53,13 @@ pub(super) struct Context {
 impl Context {
     pub fn book(&self) -> MutexGuard<'_, PeerBook> {
         lock(&self.book)
+    }
+
+    /// Shows a refused handshake, by either side, to the process's [`RefusalWitness`].
+    pub fn show_refusal(&self, refusal: &Refusal) {
+        if let Some(witness) = self.io.tasks.witness::<RefusalWitness>() {
+            witness(refusal);
+        }
     }
 }
 

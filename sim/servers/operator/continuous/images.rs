@@ -35,7 +35,7 @@ impl Operator {
         for (host, image) in images.into_iter().enumerate() {
             self.world.kill(host, true);
             self.world.with(host, |machine| {
-                machine.disk = image;
+                machine.exchange_disk(image);
                 machine.served.clear();
             });
         }

@@ -12,9 +12,8 @@ use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct CommitIndexes {
-    /// The term of each entry that some replica's commit index has covered, from index 1 on. It is
-    /// `None` if that replica had already trimmed the entry.
-    terms: Map<GroupId, Vec<Option<Term>>>,
+    /// The highest commit index of each group, and the terms of the entries that it covers.
+    committed: Map<GroupId, (LogIndex, BTreeMap<LogIndex, Term>)>,
     /// The latest commit index of each replica, including those that have left the group.
     latest: Map<GroupId, BTreeMap<NodeId, LogIndex>>,
 }
@@ -22,7 +21,7 @@ pub struct CommitIndexes {
 impl CommitIndexes {
     /// Returns the highest commit index that any replica of `group` has had.
     pub fn highest(&self, group: GroupId) -> LogIndex {
-        LogIndex(self.terms.get(&group).map_or(0, Vec::len) as u64)
+        self.committed.get(&group).map_or(LogIndex::ZERO, |it| it.0)
     }
 
     /// Checks and records a replica's commit index. `term_at` looks up an entry in its log.
@@ -33,12 +32,11 @@ impl CommitIndexes {
         commit: LogIndex,
         term_at: impl Fn(LogIndex) -> Option<Term>,
     ) -> Checked {
-        let terms = self.terms.entry(group).or_default();
-        let known = terms.len() as u64;
+        let (highest, terms) = self.committed.entry(group).or_default();
+
         // One comparison is enough: logs that agree on an entry agree on all earlier ones.
-        let index = LogIndex(commit.0.min(known));
-        if index > LogIndex::ZERO
-            && let Some(committed) = terms[index.0 as usize - 1]
+        let index = commit.min(*highest);
+        if let Some(&committed) = terms.get(&index)
             && let Some(own) = term_at(index)
         {
             ensure!(
@@ -48,7 +46,11 @@ impl CommitIndexes {
                  an entry of term {own}, but an entry of term {committed} was committed there"
             );
         }
-        terms.extend((known + 1..=commit.0).map(LogIndex).map(term_at));
+
+        // A snapshot can skip any number of entries.
+        let new = (highest.0 + 1..=commit.0).rev().map(LogIndex);
+        terms.extend(new.map_while(|index| Some((index, term_at(index)?))));
+        *highest = commit.max(*highest);
         self.latest.entry(group).or_default().insert(node, commit);
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! read index". A bug violates such a condition far more often than it gives a client a wrong
 //! answer, which takes several coincidences.
 //!
-//! `world::early_checks` gathers the observations.
+//! `steps` gathers the observations.
 
 pub mod acknowledgements;
 pub mod commit_indexes;

@@ -60,6 +60,11 @@ impl ReadIndexes {
         self.open.remove(&reader);
     }
 
+    /// Forgets the calls of an earlier process, whose tokens the new one uses again.
+    pub fn on_start(&mut self, node: NodeId) {
+        self.open.retain(|reader, _| !matches!(reader, Reader::Client(of, _) if *of == node));
+    }
+
     /// Records that `follower` has sent a message that can confirm the leadership of `term`.
     pub fn on_confirmation(&mut self, now_us: u64, follower: NodeId, group: GroupId, term: Term) {
         self.confirmed_us.insert((group, follower, term), now_us);

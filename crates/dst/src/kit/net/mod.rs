@@ -11,7 +11,6 @@
 
 mod connections;
 mod frame_filter;
-pub mod partitions;
 
 pub use connections::SILENCE_US;
 
@@ -288,6 +287,12 @@ impl<F: LinkFault> Net<F> {
     pub fn open(&self, from: usize, to: usize) -> bool {
         self.links[self.at(from, to)].cut.is_none()
     }
+    /// Returns each link that is cut, as sender, receiver and fault.
+    pub fn cuts(&self) -> Vec<(usize, usize, F)> {
+        let cut = |(at, link): (usize, &Link<F>)| Some((at / SLOTS_MAX, at % SLOTS_MAX, link.cut?));
+        self.links.iter().enumerate().filter_map(cut).collect()
+    }
+
     /// Returns the fault that currently affects the link, if any.
     pub fn active_fault(&self, from: usize, to: usize) -> Option<F> {
         self.links[self.at(from, to)].active_fault()

@@ -22,6 +22,8 @@ struct Committed {
 /// The committed entries of one group.
 #[derive(Clone, Debug, Default)]
 pub struct CommittedLog {
+    /// The entries up to this index are unknown, and agree with any others.
+    start: u64,
     entries: Vec<Committed>,
 }
 
@@ -30,21 +32,29 @@ impl CommittedLog {
     /// initial entry that no member applies.
     pub fn bootstrapped() -> CommittedLog {
         let initial = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
-        CommittedLog { entries: vec![initial; BOOT_INDEX.0 as usize] }
+        CommittedLog { start: 0, entries: vec![initial; BOOT_INDEX.0 as usize] }
+    }
+
+    pub fn unknown_up_to(last: LogIndex) -> CommittedLog {
+        CommittedLog { start: last.0, entries: Vec::new() }
+    }
+
+    fn get(&self, index: LogIndex) -> Option<&Committed> {
+        self.entries.get(index.0.checked_sub(self.start + 1)? as usize)
     }
 
     /// Returns the index of the last committed entry.
     pub fn last(&self) -> LogIndex {
-        LogIndex(self.entries.len() as u64)
+        LogIndex(self.start + self.entries.len() as u64)
     }
     /// Returns the index and term of each committed entry.
     pub fn terms(&self) -> impl Iterator<Item = (LogIndex, Term)> + '_ {
-        (1..).map(LogIndex).zip(self.entries.iter().map(|entry| entry.term))
+        (self.start + 1..).map(LogIndex).zip(self.entries.iter().map(|entry| entry.term))
     }
     /// Returns the last index committed before `term`. A leader of `term` must have all entries up
     /// to it.
     pub fn last_before(&self, term: Term) -> LogIndex {
-        LogIndex(self.entries.partition_point(|entry| entry.by < term) as u64)
+        LogIndex(self.start + self.entries.partition_point(|entry| entry.by < term) as u64)
     }
 
     /// Checks that `entries`, which a member is appending, do not conflict with committed entries.
@@ -52,7 +62,7 @@ impl CommittedLog {
     /// older than the term in which its index was committed.
     pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
-            let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
+            let Some(there) = self.get(entry.index) else { continue };
             ensure!(
                 there.term == entry.term || entry.term < there.by,
                 "committed-immutable",
@@ -76,9 +86,12 @@ impl CommittedLog {
         entry: &Entry,
         term: Term,
     ) -> Result<bool, Violation> {
-        let at = entry.index.0 as usize;
+        if entry.index.0 <= self.start {
+            return Ok(false);
+        }
+
         let hash = entry_hash(entry);
-        if let Some(there) = self.entries.get(at - 1) {
+        if let Some(there) = self.get(entry.index) {
             ensure!(
                 there.term == entry.term && there.hash == hash,
                 "state-machine-safety",
@@ -91,11 +104,11 @@ impl CommittedLog {
             return Ok(false);
         }
         ensure!(
-            at == self.entries.len() + 1,
+            entry.index == self.last().next(),
             "commit-gap",
             "group {group}: member {node} applies index {}, but no member has applied index {}",
             entry.index,
-            self.entries.len() + 1
+            self.last().next()
         );
         // This entry was committed in `term` or earlier, and so were all entries before it. Lower
         // their upper bounds (`by`) accordingly.

@@ -88,8 +88,11 @@ impl Confs {
     /// Starts a new configuration history for the group, with `voters` as its configuration at
     /// `index`. Any earlier history is discarded.
     pub fn begin(&mut self, group: GroupId, index: LogIndex, voters: Vec<NodeId>) {
-        let history = vec![(index, ConfState::of_voters(voters))];
-        self.groups.insert(group, Track { history, ..Track::default() });
+        self.begin_with(group, index, ConfState::of_voters(voters));
+    }
+
+    pub(super) fn begin_with(&mut self, group: GroupId, index: LogIndex, conf: ConfState) {
+        self.groups.insert(group, Track { history: vec![(index, conf)], ..Track::default() });
     }
 
     /// Returns the configuration after the latest applied entry.

@@ -114,6 +114,8 @@ pub struct Safety {
     pub changes: Changes,
     /// The vote requests that each member has received.
     pub votes: Votes,
+    /// Whether a state machine has been given a bug that makes its replica differ.
+    pub may_diverge: bool,
     /// The number of leaders elected so far.
     pub elections: u64,
 }
@@ -129,6 +131,12 @@ impl Safety {
     pub fn found(&mut self, group: GroupId, voters: Vec<NodeId>) {
         self.confs.begin(group, BOOT_INDEX, voters);
         self.committed.insert(group, CommittedLog::bootstrapped());
+    }
+
+    /// Registers a group whose earlier history is unknown, and which has `conf` at the index `applied`.
+    pub fn adopt(&mut self, group: GroupId, applied: LogIndex, conf: ConfState) {
+        self.confs.begin_with(group, applied, conf);
+        self.committed.insert(group, CommittedLog::unknown_up_to(applied));
     }
 
     /// Forgets the terms beyond those on the disk of `survivor`, whose new cluster may use them again.
@@ -412,7 +420,7 @@ impl Safety {
         let (old, who) =
             *self.states.entry(group).or_default().entry(index).or_insert((hash, node));
         ensure!(
-            old == hash,
+            old == hash || self.may_diverge,
             "state-equality",
             "group {group} index {index}: the state hash is {hash:016x} on member {node}, but \
              {old:016x} on member {who}"
@@ -451,6 +459,10 @@ impl Safety {
         self.durable.get(&node)?.get(&group)
     }
 
+    pub(crate) fn synced_logs(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &LogShape)> {
+        self.durable.get(&node).into_iter().flatten()
+    }
+
     /// Records that a member has durably replaced these damaged entries.
     pub fn on_repaired(&mut self, node: NodeId, group: GroupId, entries: &[(LogIndex, Term)]) {
         if let Some(log) = self.durable.get_mut(&node).and_then(|logs| logs.get_mut(&group)) {
@@ -483,6 +495,12 @@ impl Safety {
     /// commits. No peer accepts the member after the wipe.
     pub fn on_wiped(&mut self, node: NodeId) {
         self.unsynced.remove(&node);
+    }
+
+    /// Records that a fault may have taken the end of a member's WAL, so that any logs are right.
+    pub fn on_tail_lost(&mut self, node: NodeId) {
+        self.unsynced.remove(&node);
+        self.durable.remove(&node);
     }
 
     /// Checks that the logs recovered at a restart contain everything that had been synced.

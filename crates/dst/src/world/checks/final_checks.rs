@@ -10,6 +10,7 @@ use quorate_engine::core::action::Action;
 
 impl<A: Application> World<A> {
     pub fn run_final_checks(&mut self) -> Checked {
+        self.check_standstill()?;
         self.check_quorum_liveness()?;
         self.copy_disks_for_damage();
         self.heal_all()?;
@@ -69,6 +70,7 @@ impl<A: Application> World<A> {
         self.note(|| "all faults are healed".to_owned());
         self.chaos.details = self.plan.stream("crashes-finale");
         self.service.phase = None;
+        self.chaos.lasting.0.clear();
         self.calls.are_paced = true;
         self.net.set_fault_free(true);
         self.clear_member_faults();

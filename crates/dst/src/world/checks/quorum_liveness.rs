@@ -22,6 +22,8 @@ use crate::world::{Application, Event, World};
 /// peer still hears from the leader and refuses to vote. Service continues, which is all that Raft
 /// promises in this case.
 const ONE_PEER: u64 = 4;
+/// A wait for service lasts for at least this many elections that such a member has spoilt.
+const STOLEN_VOTES_MIN: u64 = 5;
 
 impl<A: Application> World<A> {
     pub fn check_quorum_liveness(&mut self) -> Checked {
@@ -63,29 +65,29 @@ impl<A: Application> World<A> {
         // whether the entry was ever synced, and the healed quorum alone could not give it that
         // answer.
         self.wait_for_torn_entries()?;
-        let mut may_lead = false;
+        let mut rivals = Vec::new();
         for m in rest {
             self.report.faults.fired(Fault::CoreOnly);
             let kind = rng.below(6);
-            may_lead |= kind == ONE_PEER;
+            rivals.extend((kind == ONE_PEER).then_some(self.slots[*m].node));
             self.break_permanently(*m, kind, core[0]);
         }
         let lost = rest.iter().map(|m| self.slots[*m].node).collect();
         self.transfer_to_lost(&lost);
-        let terms = |world: &World<A>| -> u64 {
-            let peer = world.slots[core[0]].live.as_ref();
-            let states = world.groups().into_iter().filter_map(|group| peer?.raft_state(group));
-            states.map(|state| state.term.0).sum()
+        let stolen_votes = |world: &World<A>| -> u64 {
+            let peer = world.slots[core[0]].node;
+            rivals.iter().filter_map(|rival| world.checkers.votes.get(&(peer, *rival))).sum()
         };
-        let terms_before = terms(self);
+        let stolen_before = stolen_votes(self);
         if let Err(violation) = self.check_service() {
             // Without pre-vote, the faulty member can take its peer's vote in one term after another.
-            let is_outrun = may_lead && !self.plan.pre_vote && terms(self) > terms_before + 10;
+            let is_outrun =
+                !self.plan.pre_vote && stolen_votes(self) >= stolen_before + STOLEN_VOTES_MIN;
             if !is_outrun || violation.rule != "no-service" {
                 return Err(violation);
             }
         }
-        if !may_lead {
+        if rivals.is_empty() {
             self.wait_for_replicas(core)?;
         }
         for m in rest {

@@ -1,22 +1,22 @@
-//! Checks that members repair the damage injected into their files, and never report damage that
-//! does not exist. No damage may remain at the end of a run, because the simulator either leaves
-//! one good copy of the data to repair from, or undoes the damage itself.
+//! Checks that members repair the damage injected into their files. No damage may remain at the end of a
+//! run, because the simulator either leaves one good copy of the data to repair from, or undoes the damage itself.
 
+use crate::checkers::steps::reveals_damage;
 use crate::faults::Fault;
 use crate::kit::progress::{REPEATS_MAX, Work};
 use crate::kit::raft::Checked;
 use crate::world::client::CallId;
 use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Application, World};
-use crate::{broken, ensure, rule};
+use crate::{broken, rule};
 use quorate_engine::Error;
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::core::action::Action;
 use quorate_engine::io::Disk;
-use quorate_engine::repair::{Holding, RepairAction, RepairEvent, RepairMessage};
+use quorate_engine::repair::{RepairAction, RepairEvent};
 use quorate_engine::types::{NodeId, StorageError};
 use quorate_storage::btree::{Store, StoreOptions};
-use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
+use quorate_storage::wal::{Wal, WalOptions};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -40,7 +40,6 @@ impl<A: Application> World<A> {
         if let RepairEvent::Status(_) = event {
             return Ok(());
         }
-        self.report.coverage.reached(event.name());
         self.note(|| format!("{m} group {:?}: {event}", event.group()));
         // Connect the member to all its peers, as the real transport would. The simulator otherwise
         // connects only to send a message, which could leave a damaged member stuck: it may send
@@ -48,28 +47,13 @@ impl<A: Application> World<A> {
         if matches!(event, RepairEvent::EntryMissing { .. } | RepairEvent::StillDamaged(_)) {
             self.dial_all(m)?;
         }
-        let is_damage = matches!(
-            event,
-            RepairEvent::EntriesDamaged { was_synced: true, .. }
-                | RepairEvent::PageDamaged(..)
-                | RepairEvent::PageRepaired(..)
-                | RepairEvent::Quarantined(_)
-                | RepairEvent::SegmentRetired(_)
-                | RepairEvent::FileDeleted(_)
-                | RepairEvent::FileRestored(_)
-        );
+
         match (self.slots[m].damaged, event) {
-            (Some(fault), _) if is_damage => self.report.faults.mattered(fault),
+            (Some(fault), _) if reveals_damage(event) => self.report.faults.mattered(fault),
             (None | Some(Fault::UnreplicatedDamage), RepairEvent::EntryMissing { silent, .. }) => {
                 return self.accept_loss(m, silent);
             }
-            (damaged, _) => {
-                ensure!(
-                    damaged.is_some() || !is_damage,
-                    "false-damage",
-                    "member {m} has an intact disk, but: {event}"
-                );
-            }
+            _ => {}
         }
         Ok(())
     }
@@ -202,42 +186,6 @@ impl<A: Application> World<A> {
             Ok(left.is_empty())
         });
         waited.map(drop)
-    }
-
-    /// Checks member `m`'s reply to a peer that has asked for a copy of a log entry. If it claims
-    /// too little, the peer may discard a committed entry. If it claims too much, the peer waits
-    /// forever for a good copy that never existed.
-    pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
-        let RepairMessage::EntryReply { request, holding, .. } = message else { return Ok(()) };
-        let slot = &self.slots[m];
-        let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return Ok(()) };
-        let (group, index, term) = (request.group, request.from, request.term);
-        let is_asked = |it: &DamagedEntry| (it.group, it.index, it.term) == (group, index, term);
-        let was_synced = || {
-            live.member.log.wal.damaged_entries().into_iter().find(is_asked).map(|it| it.was_synced)
-        };
-        let (replica, catalogue) = (live.member.core.replica(group), &live.root().catalogue);
-        let is_true = match holding {
-            Holding::Damaged => was_synced() != Some(false),
-            Holding::Unconfirmed => was_synced() != Some(true),
-            Holding::Trimmed => replica.is_none_or(|it| index <= it.log_start().0),
-            Holding::Intact(_) => true,
-            Holding::Absent => {
-                // The WAL may still have an entry that the replica has just replaced, or the log of a
-                // replica that was just dropped.
-                let is_current = match replica {
-                    Some(it) => index <= it.log_start().0 || it.log_term(index) == Some(term),
-                    None => {
-                        !catalogue.groups.contains_key(&group) && !catalogue.is_destroyed(group)
-                    }
-                };
-                let synced = self.checkers.safety.synced_log(slot.node, group);
-                !is_current
-                    || synced.is_none_or(|it| index > it.start.0 && it.term_at(index) != Some(term))
-            }
-        };
-        ensure!(is_true, "repair-reply", "member {m} wrongly answers {request:?} with {holding:?}");
-        Ok(())
     }
 
     /// Returns whether the member was damaged, and is being removed or has been removed. Such a

@@ -36,7 +36,7 @@ impl<A: Application> World<A> {
     /// grown in the meantime (see `safe_end`).
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if fault == Fault::UnreplicatedDamage {
-            self.isolate_leader();
+            self.partition(&Act::IsolateLeader);
         }
         if !DAMAGES.contains(&fault) {
             self.after(wait_us, Event::Act { act: Act::Damage { member, fault, draw } });

@@ -5,7 +5,6 @@
 //! The power may fail while the data directory is being converted. The operator then repeats the
 //! conversion.
 
-use crate::checkers::early::EarlyCheckers;
 use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
@@ -86,9 +85,7 @@ impl<A: Application> World<A> {
             let at = self.checkers.safety.committed_index(group);
             self.checkers.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
-        // The lost members may have begun terms, and committed entries, that the new cluster does not have.
-        self.checkers.safety.forget_terms_unknown_to(self.slots[survivor].node);
-        self.checkers.early = EarlyCheckers::default();
+        self.checkers.on_new_cluster(self.slots[survivor].node);
         A::at(self, Stage::NewCluster)?;
         self.boot(survivor)?;
         // An injected power failure may have interrupted the start, so wait until the survivor

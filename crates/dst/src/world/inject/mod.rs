@@ -13,6 +13,7 @@ mod force_new_cluster;
 mod foreign_cluster;
 mod idle_damage;
 mod known_limits;
+mod lasting;
 mod lost_files;
 mod membership;
 mod membership_failures;
@@ -39,6 +40,7 @@ use crate::kit::progress::{Progress, Transfers};
 use crate::kit::raft::Checked;
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
+use crate::timed::LastingFaults;
 use crate::world::Application;
 use crate::world::client::CallId;
 use quorate_engine::io::MemDisk;
@@ -67,6 +69,7 @@ pub struct Chaos<A: Application> {
     /// When a rolling restart stops its last member, which may be after the other faults have ended.
     pub last_stop_us: u64,
     pub nemesis: Nemesis,
+    pub lasting: LastingFaults,
     pub roster: Roster,
     pub(super) upgrades: upgrade::Upgrades,
     /// Random generator for the details of the latest fault action and its consequences.
@@ -103,6 +106,7 @@ impl<A: Application> Chaos<A> {
             has_filled_disk: false,
             last_stop_us: 0,
             nemesis: Nemesis::new(plan, Fault::is_act),
+            lasting: LastingFaults::of(plan),
             roster: Roster::new(plan),
             upgrades: upgrade::Upgrades::new(plan),
             details: plan.stream("crashes"),
@@ -206,13 +210,13 @@ impl<A: Application> World<A> {
             Act::Restored { .. } if !self.has_initial_membership() => {}
             Act::Server { .. } => {}
             Act::Heal => self.net.heal(),
-            Act::Partition { side } => self.partition(side),
-            Act::OneWay { from, to } => self.cut_one_way(from, to),
-            Act::IsolateLeader => self.isolate_leader(),
+            Act::Partition { .. }
+            | Act::OneWay { .. }
+            | Act::IsolateLeader
+            | Act::Minority { .. }
+            | Act::Bridge { .. }
+            | Act::Ring => self.partition(&act),
             Act::SlowLink { from, to } => self.slow_link(from, to),
-            Act::Minority { draw } => self.cut_off_minority(draw),
-            Act::Bridge { middle, side } => self.bridge(middle, side),
-            Act::Ring => self.ring(),
             Act::GroupPartition { draw, side } => self.partition_group(draw, side),
             Act::Flap { member, other, period_us, turns } => {
                 self.flap(member, other, period_us, turns);
@@ -275,6 +279,7 @@ impl<A: Application> World<A> {
             Act::OtherMemberDir { member, of } => return self.other_members_directory(member, of),
             Act::OlderStore { member } => return self.older_store(member),
             Act::Burst { member, draw, calls } => self.burst(member, draw, calls),
+            Act::Cancel { member } => return self.cancel_calls(member),
             Act::HoldMessage { from, to, draw } => self.hold_message(from, to, draw),
             Act::HoldWorker { member, draw } => self.hold_worker(member, draw),
             Act::Restored { .. } | Act::Operate { .. } => return A::inject(self, act),

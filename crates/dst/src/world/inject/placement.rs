@@ -11,8 +11,8 @@ use crate::checkers::invariants::is_corrupted;
 use crate::faults::Fault;
 use crate::kit::raft::Checked;
 use crate::plan::SECOND;
+use crate::rule;
 use crate::world::{Application, World};
-use crate::{ensure, rule};
 use quorate_engine::types::placement::{Members, PlaceCommand, Placement};
 use quorate_engine::types::{ClusterCommand, ConfState, GroupId, NodeId};
 use quorate_raft::types::prng::Prng;
@@ -94,20 +94,6 @@ impl<A: Application> World<A> {
         let mut groups = self.groups();
         groups.retain(|group| self.chaos.roster.root.catalogue.is_on(*group, self.slots[m].node));
         groups
-    }
-
-    pub fn check_holders(&self) -> Checked {
-        for (group, it) in self.chaos.roster.root.catalogue.placements() {
-            let conf = self.checkers.safety.confs.newest(group);
-            ensure!(
-                conf.members().iter().all(|id| it.holders.contains(id))
-                    && !is_corrupted("copy-dropped"),
-                "copy-dropped",
-                "group {group} has a member without a replica: the configuration is {conf:?}, and \
-                 the placement is {it:?}"
-            );
-        }
-        Ok(())
     }
 
     /// Waits until all keyspaces are placed correctly.

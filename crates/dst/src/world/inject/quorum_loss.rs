@@ -158,6 +158,18 @@ impl<A: Application> World<A> {
 
     /// Clears every process and disk fault that would keep a healthy member from serving.
     pub fn clear_member_faults(&mut self) {
+        for slot in &mut self.slots {
+            if slot.full_until_us > 0 {
+                (slot.full_until_us, slot.has_raced_with_copy) = (0, false);
+                slot.disk.set_capacity(None);
+                slot.disk.delete_copies();
+            }
+        }
+        self.end_stalls();
+    }
+
+    /// Clears those faults apart from the full disks.
+    pub(in crate::world) fn end_stalls(&mut self) {
         let now = self.now_us;
         self.chaos.frozen_until_us = self.chaos.frozen_until_us.min(now);
         for slot in &mut self.slots {
@@ -169,11 +181,6 @@ impl<A: Application> World<A> {
             slot.stall_us = None;
             slot.starved_until_us = 0;
             slot.slow_until_us = 0;
-            if slot.full_until_us > 0 {
-                (slot.full_until_us, slot.has_raced_with_copy) = (0, false);
-                slot.disk.set_capacity(None);
-                slot.disk.delete_copies();
-            }
             slot.crash_in_effects = 0;
             slot.crash_at_pair = None;
             slot.rare_again = None;

@@ -4,6 +4,7 @@
 //! wrong order can do harm.
 
 use crate::faults::{Act, Fault};
+use crate::kit::raft::Checked;
 use crate::kit::seed;
 use crate::plan::pick;
 use crate::world::client::Open;
@@ -77,6 +78,18 @@ impl<A: Application> World<A> {
             let call = A::racing_call(self, c, group, kind, rng);
             self.start_extra_call(c, m, group, call);
         }
+    }
+
+    pub(super) fn cancel_calls(&mut self, member: usize) -> Checked {
+        self.report.faults.fired(Fault::Cancel);
+        for c in 0..self.clients.len() {
+            let at_member = self.clients[c].open.iter().filter(|(_, open)| open.member == member);
+            for call in Vec::from_iter(at_member.map(|(call, _)| *call)) {
+                self.report.faults.mattered(Fault::Cancel);
+                self.give_up(c, call)?;
+            }
+        }
+        Ok(())
     }
 
     /// A connection keeps its order, so the messages behind the held one wait too.

@@ -1,10 +1,7 @@
-//! Tracks the membership that the members have applied, and checks that they agree on it.
-//! `membership` requests the changes.
+//! Tracks the membership that the members have applied. `membership` requests the changes.
 
 use super::Phase as QuorumPhase;
-use crate::ensure;
 use crate::faults::Fault;
-use crate::kit::difference::contrast;
 use crate::kit::raft::Checked;
 use crate::plan::releases::first_binary;
 use crate::plan::{MS, Plan};
@@ -13,10 +10,8 @@ use crate::world::{Application, SLOTS_MAX, Slot, World};
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
-use quorate_engine::types::placement::PlaceCommand;
 use quorate_engine::types::{
-    ClusterCommand, ConfChange, ConfChangeKind, ConfState, GroupId, Incarnation, LogIndex, NodeId,
-    Phase,
+    ClusterCommand, ConfChange, ConfState, GroupId, LogIndex, NodeId, Phase,
 };
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,8 +42,6 @@ pub struct Roster {
     /// The newest membership that any member has applied.
     pub root: Arc<ClusterState>,
     pub index: LogIndex,
-    /// The root group's state after each log index, with the first member that reported it.
-    reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
     pub(super) asked: Option<RequestedChange>,
     /// New members whose addition was requested. Each counts toward `SLOTS_MAX`, because its
     /// addition may still commit minutes after the request timed out.
@@ -68,7 +61,6 @@ impl Roster {
             rng: plan.stream("membership"),
             root: Arc::default(),
             index: LogIndex::ZERO,
-            reported: BTreeMap::new(),
             asked: None,
             expected: BTreeSet::new(),
             proposals: BTreeMap::new(),
@@ -82,7 +74,6 @@ impl Roster {
     /// Overwrites the tracked membership with `root`, as of log index `index`. This is for
     /// `--force-new-cluster`, which changes the membership without a log entry.
     pub fn reset_to(&mut self, index: LogIndex, root: Arc<ClusterState>) {
-        self.reported.clear();
         (self.index, self.root, self.asked) = (index, root, None);
     }
 
@@ -102,13 +93,11 @@ impl Roster {
         &self.root
     }
 
-    /// Returns a log index of the root group by which the cluster had recorded `incarnation` as the
-    /// ID of member `node`'s data directory. Returns `None` if no member has applied such a record.
-    pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
-        let binds = |root: &ClusterState| {
-            root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
-        };
-        self.reported.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
+    /// Records a command of the root group that has been committed.
+    pub fn on_command(&mut self, command: &ClusterCommand) {
+        if let ClusterCommand::PromoteWhenReady { id } = command {
+            self.promotions.insert(*id);
+        }
     }
 
     /// Returns the configuration that every group will converge to, given the current membership.
@@ -124,88 +113,22 @@ impl Roster {
 }
 
 impl<A: Application> World<A> {
-    /// Checks that a group's configuration change at `index` agrees with the membership in the root
-    /// group. The change may remove a member only if the root group has begun to remove that
-    /// member, and must not add a removed member back.
-    pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
-        let Roster { root, reported, .. } = &self.chaos.roster;
-        if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
-            return Ok(());
-        }
-        let was_to_go = |id| reported.values().any(|(root, _)| root.departing().contains(id));
-        for (kind, id) in &change.changes {
-            let is_backwards = match kind {
-                ConfChangeKind::Remove => root.members.contains_key(id) && !was_to_go(id),
-                _ => {
-                    root.removed.contains(id)
-                        && self.checkers.safety.confs.dropped(group, index, *id)
-                }
-            };
-            ensure!(
-                !is_backwards,
-                "membership-backwards",
-                "group {group} at {index}: the change {kind:?} of {id:?} contradicts the root \
-                 group's membership"
-            );
-        }
-        Ok(())
-    }
-
-    /// Checks and records a command of the root group, before the first member applies it.
-    pub fn on_cluster_command(&mut self, index: LogIndex, command: &ClusterCommand) -> Checked {
-        match *command {
-            ClusterCommand::ChangeGroup { group, phase: Some(Phase::Deleted), .. } => {
-                // If the keyspace is already deleted, its grace period began at some earlier time.
-                let is_repeated = self.chaos.roster.root.catalogue.phase(group) == Phase::Deleted;
-                let at_us = if is_repeated { 0 } else { self.now_us };
-                self.checkers.grace_periods.on_deleted(at_us, group);
-            }
-            ClusterCommand::DestroyGroup { group, only_in: Some(Phase::Deleted) } => {
-                self.checkers.grace_periods.on_ended(self.now_us, group)?;
-            }
-            ClusterCommand::Place(PlaceCommand::Mark {
-                member,
-                is_drained: Some(is_drained),
-                ..
-            }) => {
-                self.checkers.early.drained_members.on_drain(index, member, is_drained);
-            }
-            ClusterCommand::PromoteWhenReady { id } => _ = self.chaos.roster.promotions.insert(id),
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Checks that `root`, the root group's state on member `m` after log index `index`, is the
-    /// same on all members. Also registers new groups and members with the simulator.
+    /// Follows `root`, the root group's state on member `m` after log index `index`. Gives each new
+    /// member a machine.
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
-        let node = self.slots[m].node;
-        let (old, who) =
-            self.chaos.roster.reported.entry(index).or_insert_with(|| (root.clone(), node)).clone();
-        ensure!(
-            old == *root,
-            "membership-equality",
-            "the root group's state at index {index} differs between member {who} and member {node}{}",
-            contrast(("first", &old), ("second", root))
-        );
         self.check_version(m, root)?;
         if index <= self.chaos.roster.index {
             return Ok(());
         }
-        let before_index = std::mem::replace(&mut self.chaos.roster.index, index);
+        self.chaos.roster.index = index;
         let before = std::mem::replace(&mut self.chaos.roster.root, root.clone());
-        for (group, now) in root.catalogue.placements() {
-            let was = before.catalogue.placement(group);
-            self.checkers.early.drained_members.on_placement(group, before_index, was, now)?;
-        }
         for group in before.catalogue.groups.keys() {
             if !root.catalogue.groups.contains_key(group) {
-                self.checkers.safety.on_destroyed(*group);
                 self.report.faults.mattered(Fault::GroupDestroy);
             }
         }
         for (&group, listed) in &root.catalogue.groups {
-            let CatalogueEntry { born, keyspace, placement, .. } = &**listed;
+            let CatalogueEntry { keyspace, placement, .. } = &**listed;
             if placement.as_ref().is_some_and(|it| !it.left.is_empty()) {
                 self.report.faults.mattered(Fault::MoveGroup);
             }
@@ -217,12 +140,6 @@ impl<A: Application> World<A> {
                 self.report.faults.mattered(Fault::GroupSuspend);
                 self.service.groups.retain(|serving| *serving != group);
             }
-            if self.checkers.safety.confs.is_known(group) {
-                continue;
-            }
-            self.checkers.safety.found(group, born.iter().copied().collect());
-            self.app.add_group(group)?;
-            self.report.faults.mattered(Fault::CreateGroup);
         }
         for (id, member) in &root.members {
             if self.index_of(self.cluster, *id).is_some() {

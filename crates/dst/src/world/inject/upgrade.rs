@@ -8,7 +8,9 @@
 
 use super::disk_corruption::{has_mirrors, segment_format};
 use crate::checkers::invariants::is_corrupted;
+use crate::checkers::steps::check_locked;
 use crate::faults::{Act, Fault};
+use crate::kit::disk::required_versions;
 use crate::kit::raft::{Checked, Violation};
 use crate::plan::Plan;
 use crate::plan::releases::{NEW, old_release};
@@ -21,20 +23,18 @@ use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::codec::command_batch;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::extension::ApplyHooks as _;
-use quorate_engine::io::MemDisk;
 use quorate_engine::multiraft::{ApplyJob, NodeMessage};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{
     ClusterCommand, EntryKind, GroupId, Message, MessageBody, Payload, Term,
 };
 use quorate_raft::types::prng::Prng;
-use quorate_storage::btree::{Store, StoreOptions, format_of};
+use quorate_storage::btree::{Store, StoreOptions};
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const META_PAGE_BYTES: usize = 4096;
 /// The token of the requests to finalize, which no other request has.
 const FINALIZE: Token = Token(u64::MAX >> 2);
 
@@ -59,14 +59,6 @@ impl Upgrades {
         let permitted = self.permitted.entry(m).or_default();
         *permitted = version.max(*permitted);
     }
-}
-
-/// Returns the cluster version that each of the store's intact meta pages requires, or nothing
-/// if there is no store.
-fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
-    let bytes = disk.contents(STORE).unwrap_or_default();
-    let formats = bytes.chunks(META_PAGE_BYTES).take(2).filter_map(format_of);
-    formats.map(ClusterVersion::of_store_format).collect()
 }
 
 impl<A: Application> World<A> {
@@ -340,25 +332,10 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         for id in before.members.keys().filter(|id| root.members.contains_key(id)) {
-            if let Some(member) = self.index_of(self.cluster, *id) {
-                self.check_locked(member, root.version)?;
+            if let Some(m) = self.index_of(self.cluster, *id).filter(|m| !self.slots[*m].wiped) {
+                check_locked(m, &self.slots[m].disk, self.slots[m].damaged, root.version)?;
             }
         }
-        Ok(())
-    }
-
-    /// Checks that member `m`'s data directory durably requires `version`.
-    pub fn check_locked(&self, m: usize, version: ClusterVersion) -> Checked {
-        let slot = &self.slots[m];
-        let required = required_versions(&slot.disk.fork());
-        // A power failure may have torn one meta page, which no release can then use.
-        let is_locked = required.iter().all(|it| *it >= version)
-            && (!required.is_empty() || slot.damaged.is_some());
-        ensure!(
-            is_locked || slot.wiped || slot.damaged == Some(Fault::StalePage),
-            "version-unprepared",
-            "member {m} counts as prepared for cluster version {version}, but its data directory requires only {required:?}"
-        );
         Ok(())
     }
 

@@ -33,7 +33,7 @@ impl<A: Application> World<A> {
             return Ok(());
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
-        let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
+        let Some(bound_at) = self.checkers.bound_at(node, incarnation) else { return Ok(()) };
         // Wipe only if every peer has checkpointed this member's incarnation (data directory ID),
         // which the peer needs in order to detect the wipe. Having it in the Raft log is not
         // enough. After a restart, a peer knows only its checkpointed state until it learns the

@@ -163,7 +163,7 @@ impl<A: Application> World<A> {
         }
         let mixed = self.boot_apart(&slot.setup, slot.incarnation, &now, process);
         match (whole, mixed) {
-            (Ok((live, whole)), Ok((_, mixed))) => {
+            (Ok((live, whole)), Ok((older, mixed))) => {
                 let catalogue = &live.root().catalogue;
                 // `whole` is the state after starting from the current store, and `mixed` the state
                 // after starting from the old copy. Their Raft logs must match, with three
@@ -174,8 +174,8 @@ impl<A: Application> World<A> {
                 // the group's creation, the member still starts: it assumes that it crashed before
                 // it wrote the group's first WAL record. The group then starts in its initial
                 // state, and is destroyed again when the member replays the root group's log.
-                let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
-                    catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
+                let (gone, there) = mixed.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
+                    catalogue.is_destroyed(**g) && !whole.contains_key(g)
                 });
                 // Returns whether a Raft log has no entries and no vote, as it is right after its
                 // group was created or installed from a snapshot.
@@ -193,7 +193,7 @@ impl<A: Application> World<A> {
                 // it has an empty log and knows only the snapshot's term. Both states are valid,
                 // because a member acknowledges nothing until its WAL has recorded the snapshot.
                 let fetched = |group: &GroupId, old: &LogShape| {
-                    whole.logs.get(group).is_some_and(|own| {
+                    whole.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
                         let follows = own.hard.term > old.hard.term
                             && promised(own) == (own.start.1, NodeId::NONE);
@@ -208,9 +208,9 @@ impl<A: Application> World<A> {
                 // has not been used yet. The start from the old store (`mixed`) may lack it,
                 // because replaying the root group's log will create it again.
                 let is_recreated = |group: &GroupId, own: &LogShape| {
-                    !mixed.logs.contains_key(group) && is_untouched(&own)
+                    !mixed.contains_key(group) && is_untouched(&own)
                 };
-                let own = whole.logs.iter().filter(|(group, own)| {
+                let own = whole.iter().filter(|(group, own)| {
                     !before.contains_key(group) && !is_recreated(group, own)
                 });
                 let (there, own) = (ends(there), ends(own.collect()));
@@ -224,7 +224,7 @@ impl<A: Application> World<A> {
                 // Count the fault as having had an effect only if the old store was at a different
                 // checkpoint than the current one. Only then did the member have to make up the
                 // difference from its WAL.
-                if mixed.checkpoint != whole.checkpoint {
+                if older.applier().store().checkpoint() != live.applier().store().checkpoint() {
                     self.report.faults.mattered(Fault::OlderStore);
                 }
             }

@@ -200,6 +200,12 @@ impl<M: StateMachine> Core<M> {
         self.health.impairment().is_some()
     }
 
+    /// Returns how near its disks are to keeping this member from taking more entries, which they do at 100.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn disk_backlog_percent(&self) -> u64 {
+        self.facts.disk_backlog_percent()
+    }
+
     /// Returns whether this member's replica of the group is quiesced.
     #[cfg(any(test, feature = "inside"))]
     pub fn is_quiesced(&self, group: GroupId) -> bool {

@@ -241,11 +241,13 @@ impl<F: Frontend> Shared<F> {
     }
 
     /// Drops the group's published state (`GroupSlot`) from memory, unless a task holds it or
-    /// `Frontend::may_evict` returns false. Returns whether it was dropped.
+    /// the frontend needs it. Returns whether it was dropped.
     pub fn evict(&self, group: GroupId) -> bool {
         let (now, mut slots) = (self.io.clock.now(), self.slots.write());
         let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
-        let is_free = Arc::strong_count(slot) == 1 && F::may_evict(&slot.frontend, now);
+        let is_free = Arc::strong_count(slot) == 1
+            && F::may_evict(&slot.frontend, now)
+            && !F::is_behind_its_clients(slot);
         if is_free {
             let (status, summary) = (slot.status.copy(), F::summarize(slot));
             let evicted = Evicted {

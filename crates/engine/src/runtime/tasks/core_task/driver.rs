@@ -12,6 +12,7 @@ use crate::runtime::wake_queue::WakeBatch;
 use crate::runtime::{Frontend, Observation};
 use crate::types::health::Resource;
 use crate::types::{GroupId, LogIndex};
+use crate::witness::{Step, show};
 use crate::workers::apply::ApplyWorkerJob;
 use crate::{NodeId, StateMachine};
 use std::collections::BTreeMap;
@@ -68,9 +69,10 @@ impl<F: Frontend> Driver<F> {
             if let Action::Frame { from, message, .. } = &action {
                 lock(&threads.notices).observe(*from, message);
             }
-            self.core.handle(action);
+            handle(&mut self.core, shared, action);
         }
         let effects = self.core.end_iteration();
+        show(&*shared.io.tasks, || Step::Iterated(&self.core, &effects));
         let jobs = self.execute(threads, effects, now);
         threads.release_notices(if self.stop.is_some() { NEVER } else { now });
         shared.iterations.fetch_add(1, Ordering::Relaxed);
@@ -94,10 +96,10 @@ impl<F: Frontend> Driver<F> {
         let overslept_ms = threads.overslept_ms.swap(0, Ordering::Relaxed);
         let oldest = threads.router.store_operations.oldest();
         let store_ms = self.count_store_ticks(oldest) * self.core.config().tick_ms;
-        self.core.handle(Action::Delayed { by: Resource::Cpu, ms: overslept_ms });
-        self.core.handle(Action::Delayed { by: Resource::Store, ms: store_ms });
+        handle(&mut self.core, shared, Action::Delayed { by: Resource::Cpu, ms: overslept_ms });
+        handle(&mut self.core, shared, Action::Delayed { by: Resource::Store, ms: store_ms });
 
-        self.core.handle(Action::Tick { now_ms: now.0 / 1_000_000 });
+        handle(&mut self.core, shared, Action::Tick { now_ms: now.0 / 1_000_000 });
     }
 
     /// Returns for how many whole ticks the store's operation has been running. Unlike its age, that
@@ -207,6 +209,16 @@ impl<F: Frontend> Driver<F> {
             shown.alone.store(is_alone, Ordering::Release);
         });
     }
+}
+
+#[inline(always)]
+fn handle<F: Frontend>(
+    core: &mut Core<F::Machine>,
+    shared: &Shared<F>,
+    action: Action<F::Machine>,
+) {
+    show(&*shared.io.tasks, || Step::Handling(core, &action));
+    core.handle(action);
 }
 
 /// Takes the next effect if it is a message to `peer`.

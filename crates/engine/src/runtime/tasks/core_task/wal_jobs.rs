@@ -9,6 +9,7 @@ use crate::runtime::tasks::{CoreClaim, Router};
 use crate::runtime::{Frontend, Observation};
 use crate::types::StorageError;
 use crate::types::health::{DELAY_MS_MIN, Resource};
+use crate::witness::{Step, show};
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
 use std::sync::Mutex;
 
@@ -179,8 +180,12 @@ impl Wal {
         let began = shared.io.clock.now();
         let bytes_before = self.worker.wal.appended_bytes();
 
-        results.extend(self.worker.step()?);
-        wait_for_disk(&*shared.io.tasks).await;
+        let tasks = &*shared.io.tasks;
+        show::<F::Machine>(tasks, || Step::WalJobBegins(&self.worker));
+        let result = self.worker.step()?;
+        show(tasks, || Step::WalJobEnded(&self.worker, result.as_ref()));
+        results.extend(result);
+        wait_for_disk(tasks).await;
 
         let took = shared.io.clock.now() - began;
         if is_write {
@@ -200,7 +205,9 @@ impl Wal {
     async fn maintain<F: Frontend>(&mut self, shared: &Shared<F>) -> Result<(), StorageError> {
         self.upkeep_steps -= 1;
 
-        if let Maintenance::NoRoom(error) = self.worker.maintain()? {
+        let maintenance = self.worker.maintain()?;
+        show::<F::Machine>(&*shared.io.tasks, || Step::WalMaintained(&self.worker, &maintenance));
+        if let Maintenance::NoRoom(error) = maintenance {
             tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
         }
         wait_for_disk(&*shared.io.tasks).await;

@@ -1,15 +1,15 @@
-//! Passes a core's actions and effects to the checkers in `checkers::monitors`.
+//! Passes a core's decisions about repairs, scrubs, fetches and upgrades to their monitors.
 
-use super::live_member::Live;
+use super::{Inspection, check_locked};
 use crate::checkers::monitors::Monitors;
 use crate::checkers::monitors::discards::Discard;
 use crate::checkers::monitors::finalization::Situation;
 use crate::checkers::monitors::scrub_schedule::Step;
 use crate::ensure;
 use crate::kit::raft::Checked;
-use crate::world::{Application, World};
 use quorate_engine::StateMachine;
 use quorate_engine::apply::snapshots::InstallStep;
+use quorate_engine::core::Core;
 use quorate_engine::core::action::{Action, AnswerOf};
 use quorate_engine::core::effect::Effect;
 use quorate_engine::core::events::Event;
@@ -23,13 +23,10 @@ use quorate_engine::workers::store::StoreJob;
 use quorate_engine::workers::wal::WalJob;
 use quorate_raft::Role;
 
-impl<M: StateMachine> Live<M> {
+impl Inspection<'_> {
     /// Records an action that the core is about to handle.
-    pub(super) fn monitor_action(&mut self, action: &Action<M>) {
-        self.follow_proposals(action);
-        self.follow_transfers(action);
-        let Monitors { discards, fetches, finalization, scrub, .. } = &mut self.monitors;
-        let core = &self.member.core;
+    pub(super) fn follow_decisions<M: StateMachine>(&mut self, core: &Core<M>, action: &Action<M>) {
+        let Monitors { discards, fetches, finalization, scrub, .. } = &mut *self.monitors;
         let (mut now_ms, config) = (core.now_ms(), core.config());
         match action {
             Action::Tick { now_ms: tick_ms } => {
@@ -89,34 +86,35 @@ impl<M: StateMachine> Live<M> {
         }
     }
 
-    fn check_discard(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
-        let core = &self.member.core;
-        let Some(conf) = self.status(group).map(|it| it.conf) else { return Ok(()) };
+    fn check_discard<M: StateMachine>(
+        &mut self,
+        core: &Core<M>,
+        group: GroupId,
+        index: LogIndex,
+    ) -> Checked {
+        let Some(conf) = core.status(group).map(|it| it.conf) else { return Ok(()) };
         let is_peer = |id: &NodeId| *id != core.config().node && !core.root().removed.contains(id);
         let votes = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
         let (voters, learners) = conf.members().into_iter().filter(is_peer).partition(votes);
-        let damaged = self.member.log.wal.damaged_entries();
+        let damaged = &self.monitors.files.damaged_entries;
         let was_synced =
             damaged.iter().any(|it| (it.group, it.index) == (group, index) && it.was_synced);
         let discard = Discard { group, index, was_synced, voters, learners };
-        self.monitors.discards.check(m, &discard, core.now_ms(), core.config().election_ms())
+        self.monitors.discards.check(self.m, &discard, core.now_ms(), core.config().election_ms())
     }
-}
 
-impl<A: Application> World<A> {
-    /// Checks the effects of an iteration of member `m`'s core.
-    pub(super) fn monitor_effects(&mut self, m: usize, effects: &[Effect<A::Machine>]) -> Checked {
-        let live = self.live(m);
-        let now_ms = live.member.core.now_ms();
-        let began_ms = std::mem::replace(&mut live.monitors.iteration_began_ms, now_ms);
-        live.check_forwarding(m, effects)?;
-        live.check_proposals(m, effects)?;
-        live.check_transfers(m, effects, began_ms)?;
-        let mut has_led = live.monitors.leads_root;
+    /// Checks the effects of an iteration that began at `began_ms`.
+    pub(super) fn check_decisions<M: StateMachine>(
+        &mut self,
+        core: &Core<M>,
+        effects: &[Effect<M>],
+        began_ms: u64,
+    ) -> Checked {
+        let (m, now_ms) = (self.m, core.now_ms());
+        let mut has_led = self.monitors.leads_root;
         for effect in effects {
-            let live = self.live(m);
             let Monitors { discards, fetches, finalization, scrub, leads_root, .. } =
-                &mut live.monitors;
+                &mut *self.monitors;
             match effect {
                 Effect::Roles { roles, .. } => {
                     for soft in roles.iter().filter(|it| it.group == GroupId::ROOT) {
@@ -137,17 +135,16 @@ impl<A: Application> World<A> {
                     discards.on_found(began_ms, *group)
                 }
                 Effect::Log(WalJob::Repair(WalRepairJob::Discard(group, index))) => {
-                    live.check_discard(m, *group, *index)?
+                    self.check_discard(core, *group, *index)?
                 }
                 &Effect::Log(WalJob::Repair(WalRepairJob::RaiseFormat(format))) => ensure!(
-                    format <= live.root().version.wal_format(),
+                    format <= core.root().version.wal_format(),
                     "rollback-lost",
                     "member {m} raises its WAL to format {format} at cluster version {}",
-                    live.root().version
+                    core.root().version
                 ),
                 Effect::State(ApplyWorkerJob::PrepareVersion(version)) => {
                     finalization.check_prepares(m, *version, has_led)?;
-                    self.chaos.upgrades.permit(m, *version);
                 }
                 Effect::Send {
                     message: NodeMessage::PrepareVersion { is_automatic, .. }, ..
@@ -156,13 +153,13 @@ impl<A: Application> World<A> {
                 }
                 Effect::Send { message: NodeMessage::VersionReport(report), .. } => {
                     ensure!(
-                        report.hold == live.member.core.config().upgrade.hold,
+                        report.hold == core.config().upgrade.hold,
                         "finalized-early",
                         "member {m} reports {report:?}, which is not its setting"
                     );
-                    if report.prepared > finalization.verified {
+                    if report.prepared > finalization.verified && !self.is_wiped {
                         finalization.verified = report.prepared;
-                        self.check_locked(m, report.prepared)?;
+                        check_locked(m, self.disk, self.damage, report.prepared)?;
                     }
                 }
                 Effect::Store(StoreJob::Install(InstallStep::Begin { .. })) => {
@@ -172,14 +169,14 @@ impl<A: Application> World<A> {
                     fetches.has_requested = true
                 }
                 Effect::Send { message: NodeMessage::Candidacy(candidacy), .. } => {
-                    live.monitors.announced_priority = Some(candidacy.priority)
+                    self.monitors.announced_priority = Some(candidacy.priority)
                 }
                 Effect::Answer { token, answer } => {
                     if finalization.on_answer(*token)
                         && let Ok(AnswerOf::Upgrade(status)) = answer
                     {
                         ensure!(
-                            status.cluster_version >= live.supported(),
+                            status.cluster_version >= core.config().upgrade.supported,
                             "not-finalized",
                             "member {m} confirms the finalization with {status:?}"
                         );
@@ -188,8 +185,8 @@ impl<A: Application> World<A> {
                 _ => {}
             }
         }
-        let election_ms = self.live(m).member.core.config().election_ms();
-        let monitors = &mut self.live(m).monitors;
+
+        let (election_ms, monitors) = (core.config().election_ms(), &mut *self.monitors);
         monitors.finalization.end_iteration();
         monitors.fetches.end_iteration(m, now_ms, election_ms)?;
         monitors.scrub.end_iteration(m)

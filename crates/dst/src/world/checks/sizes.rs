@@ -1,34 +1,11 @@
-//! Checks that background work gets its turn between checkpoints, and that the core learns its results.
+//! Checks that the core learns the results of background work.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::kit::raft::Checked;
+use crate::rule;
 use crate::world::{Application, World};
-use crate::{ensure, rule};
-use quorate_engine::StateMachine;
-use quorate_engine::apply::Applier;
-
-/// A defragmentation waits for the running checkpoint and two more, until freed pages can be reused.
-const CHECKPOINTS_WITHOUT_STEP_MAX: u32 = 3;
 
 impl<A: Application> World<A> {
-    /// Called when member `m` has just finished a checkpoint. Checks that checkpoints which follow each
-    /// other closely do not keep its defragmentation from running.
-    pub fn check_defragments(&mut self, m: usize) -> Checked {
-        let live = self.live(m);
-        let is_waiting = live.applier().is_defragmenting()
-            && !live.has_unfinished_command()
-            && !has_reason_to_wait(live.applier());
-        let count = &mut live.checkpoints_since_defragmenting;
-        *count = if is_waiting { *count + 1 } else { 0 };
-
-        ensure!(
-            *count <= CHECKPOINTS_WITHOUT_STEP_MAX && !is_corrupted("work-starved"),
-            "work-starved",
-            "member {m} has finished {count} checkpoints without a step of its defragmentation"
-        );
-        Ok(())
-    }
-
     /// Checks that each core learns the sizes of its groups, although no entry follows what has changed
     /// them. Quotas, alarms and placement depend on those sizes.
     pub fn check_sizes_are_known(&mut self) -> Checked {
@@ -58,11 +35,4 @@ impl<A: Application> World<A> {
             })
         })
     }
-}
-
-/// Returns whether a defragmentation may be waiting for a compaction, for disk space or for a repair.
-fn has_reason_to_wait<M: StateMachine>(applier: &Applier<M>) -> bool {
-    applier.is_checkpoint_postponed()
-        || applier.is_frozen()
-        || applier.groups().any(|group| applier.compaction(group).is_pending())
 }

@@ -1,0 +1,51 @@
+//! Counts the messages and syncs of a lone write and a lone read, at the end of a timed run.
+
+use crate::kit::raft::Checked;
+use crate::timed::Demand;
+use crate::timed::cost::{self, ATTEMPTS, Cost, PAUSE_US};
+use crate::world::{Application, Probe, World};
+use quorate_engine::types::GroupId;
+use std::rc::Rc;
+
+impl<A: Application> World<A> {
+    pub(crate) fn check_costs(&mut self) -> Checked {
+        if !self.app.accepts_probes() {
+            return Ok(());
+        }
+        self.chaos.lasting = cost::set_prices(Rc::make_mut(&mut self.plan));
+        self.net.set_delay(self.plan.delay);
+
+        let groups = self.groups();
+        let group = groups[self.plan.seed as usize % groups.len()];
+        let Some(leader) = self.leader_of(group) else { return Ok(()) };
+        for m in [leader, (leader + 1) % self.slots.len()] {
+            self.check_cost(m, group, Probe::Write("cost"), Demand::Write)?;
+            self.check_cost(m, group, Probe::Read, Demand::Read)?;
+        }
+        Ok(())
+    }
+
+    fn check_cost(&mut self, m: usize, group: GroupId, probe: Probe, demand: Demand) -> Checked {
+        for _ in 0..ATTEMPTS {
+            let own_uses = self.checkers.wal_uses + u64::from(demand == Demand::Write);
+            self.run_until(self.now_us + PAUSE_US)?;
+
+            let call = A::probe(self, group, probe);
+            if A::demands(self, &call, None).first() != Some(&demand) {
+                return Ok(());
+            }
+            let what = format!("group {group}: `{}` at member {m}", A::describe_call(&call).text);
+            let (began_us, acked) = (self.now_us, self.calls.acked);
+            self.clients[0].member = m;
+            self.call_and_wait(group, call)?;
+
+            if self.checkers.wal_uses == own_uses && self.calls.acked > acked {
+                self.report.count("exact costs", 1);
+                let needed =
+                    Cost::needed(demand, self.slots.len(), self.leader_of(group) == Some(m));
+                return needed.check(&what, self.now_us - began_us);
+            }
+        }
+        Ok(())
+    }
+}
