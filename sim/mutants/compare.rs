@@ -46,8 +46,9 @@ fn args(given: &[String]) -> Result<Args, String> {
             "--list" => {
                 let name = given.next().map(|it| format!("{it}.txt"));
                 let list = list::COMPARED.into_iter().find(|it| Some(*it) == name.as_deref());
-                args.list =
-                    list.ok_or("--list takes blind, races, service, conjunctions, costs or regressions")?;
+                args.list = list.ok_or(
+                    "--list takes blind, races, service, conjunctions, costs or regressions",
+                )?;
             }
             "--seconds" => {
                 let seconds = given.next().and_then(|it| it.parse().ok()).filter(|it| *it > 0);

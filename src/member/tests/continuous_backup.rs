@@ -49,7 +49,6 @@ impl Member {
             checkpoint_entries: 10_000,
             progress_interval_ms: 600_000,
             expected: SlowThresholds::default(),
-            observer: None,
         };
         let running = Arc::new(start::open(&io, boot, config).await.unwrap());
         let shards = Counters::shards(1);

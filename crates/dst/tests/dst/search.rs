@@ -51,7 +51,7 @@ fn search(workers: usize, corpus: Vec<Seed>) -> (Vec<Seed>, Search) {
         let n = running.pop().expect("the search waits only for a run in progress");
         let hash = hash_bytes(seeds[n].to_string().as_bytes());
         let mut outcome = Outcome { events: hash % 1_000, ..Outcome::default() };
-        let mark = Mark { at_us: hash % 9_000_000, member: Some(1) };
+        let mark = Mark { at_us: hash % 9_000_000, member: Some(1), waiting: None };
         outcome
             .features
             .insert((Kind::Probe, hash % 50), (!hash.is_multiple_of(3)).then_some(mark));
