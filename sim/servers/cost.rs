@@ -84,8 +84,8 @@ async fn check_costs(world: &Arc<World>) -> Checked {
     for host in [leader, (leader + 1) % world.plan.members] {
         for (kind, demand) in KINDS {
             let what = format!("group {}: a {kind:?} at member {host}", keyspace.group);
-            let took_us = time_alone(world, &what, demand, || send(kind, channel(host))).await?;
-            Cost::needed(demand, world.plan.members, leads(host)).check(&what, took_us)?;
+            let needed = || Cost::needed(demand, world.plan.members, leads(host));
+            check_alone(world, &what, demand, needed, || send(kind, channel(host))).await?;
             world.recorder.count("exact costs", 1);
             world.liveness.step_done();
         }
@@ -93,13 +93,18 @@ async fn check_costs(world: &Arc<World>) -> Checked {
     Ok(())
 }
 
-/// Returns how long the call takes if nothing else uses the WALs.
-async fn time_alone<F: Future<Output = Result<(), Status>>>(
+/// Repeats the call until nothing else has used the WALs meanwhile, and checks its cost.
+async fn check_alone<F: Future<Output = Result<(), Status>>>(
     world: &World,
     what: &str,
     demand: Demand,
+    needed: impl Fn() -> Cost,
     call: impl Fn() -> F,
-) -> Result<u64, quorate_dst::kit::raft::Violation> {
+) -> Checked {
+    let mut checked = broken!(
+        "request-cost",
+        format!("{what} comes with other entries or work of a WAL each time")
+    );
     for _ in 0..ATTEMPTS {
         let own_uses = lock(&world.checkers).wal_uses + u64::from(demand == Demand::Write);
         world.sleep_us(PAUSE_US).await;
@@ -108,11 +113,16 @@ async fn time_alone<F: Future<Output = Result<(), Status>>>(
         if let Err(status) = call().await {
             return broken!("request-cost", format!("{what} fails with {status:?}"));
         }
-        if lock(&world.checkers).wal_uses == own_uses {
-            return Ok(world.recorder.now_us() - began_us);
+
+        let checkers = lock(&world.checkers);
+        if checkers.wal_uses == own_uses {
+            checked = needed().check(what, world.recorder.now_us() - began_us);
+            if checked.is_ok() || !cost::may_have_queued(&checkers, began_us) {
+                break;
+            }
         }
     }
-    broken!("request-cost", format!("{what} comes with other entries or work of a WAL each time"))
+    checked
 }
 
 async fn send(kind: Kind, channel: Channel) -> Result<(), Status> {

@@ -175,16 +175,11 @@ impl Witness {
             damage,
             is_wiped: false,
         };
-        let is_about_space = matches!(
-            step,
-            Step::Started(_) | Step::Executing(Effect::Report(Event::DiskChanged(_)))
-        );
         let checked = inspection.check(step).map(drop);
         coverage.collect_at(now_us, self.host);
 
-        if is_about_space {
-            lock(&world.checker).history.full_disk_until_us =
-                checkers.short_of_space_until_us(None);
+        if let until_us @ Some(_) = checkers.full_disk_until_us() {
+            lock(&world.checker).history.full_disk_until_us = until_us;
         }
         checked
     }

@@ -339,7 +339,7 @@ impl Application for Etcd {
         if matches!(answer, Answer::Failed { never: false, .. }) {
             client.try_again(open.group, &open.call);
         }
-        etcd.history.full_disk_until_us = world.checkers.short_of_space_until_us(None);
+        etcd.history.full_disk_until_us = world.checkers.full_disk_until_us();
         etcd.history.end(world.now_us, id, answer)
     }
 

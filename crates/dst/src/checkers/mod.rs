@@ -18,7 +18,7 @@ use early::EarlyCheckers;
 use grace_periods::GracePeriods;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::types::{GroupId, Incarnation, LogIndex, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// What the checkers know of one cluster's history.
@@ -32,12 +32,18 @@ pub struct Checkers {
     pub(crate) machines: BTreeMap<NodeId, usize>,
     /// Until when each member has lacked disk space, by its own reports. That is `u64::MAX` while it does.
     pub(crate) short_of_space: BTreeMap<usize, u64>,
+    /// When a member last had so little free space that it may refuse a large deletion.
+    pub(crate) nearly_full_us: Option<u64>,
+    /// The replicas whose imported state is not durable yet.
+    pub(crate) unsaved_imports: BTreeSet<(GroupId, NodeId)>,
     /// How often each voter has voted for each candidate.
     pub votes: BTreeMap<(NodeId, NodeId), u64>,
     /// When each replica last reported its leader as missing.
     pub(crate) missed_us: BTreeMap<(GroupId, NodeId), u64>,
     /// Counts the committed entries and the steps of maintenance, each of which occupies a WAL.
     pub wal_uses: u64,
+    /// When a WAL last began a batch without entries, as it does for a commit index or a trim.
+    pub bare_batch_us: u64,
     /// Only a timed run has this.
     pub time: Option<TimeChecker>,
 }
@@ -52,17 +58,24 @@ impl Checkers {
             roots: BTreeMap::new(),
             machines: BTreeMap::new(),
             short_of_space: BTreeMap::new(),
+            nearly_full_us: None,
+            unsaved_imports: BTreeSet::new(),
             votes: BTreeMap::new(),
             missed_us: BTreeMap::new(),
             wal_uses: 0,
+            bare_batch_us: 0,
             time: None,
         }
     }
 
-    /// Returns until when member `m`, or else any member, has lacked disk space.
-    pub fn short_of_space_until_us(&self, m: Option<usize>) -> Option<u64> {
-        let chosen = self.short_of_space.iter().filter(|(at, _)| m.is_none_or(|m| m == **at));
-        chosen.map(|(_, until_us)| *until_us).max()
+    /// Returns until when member `m` has lacked disk space.
+    pub(crate) fn short_of_space_until_us(&self, m: usize) -> Option<u64> {
+        self.short_of_space.get(&m).copied()
+    }
+
+    /// Returns until when any member has had reason to refuse a write for lack of disk space.
+    pub fn full_disk_until_us(&self) -> Option<u64> {
+        self.short_of_space.values().copied().chain(self.nearly_full_us).max()
     }
 
     pub(crate) fn on_space_report(&mut self, now_us: u64, m: usize, is_short: bool) {

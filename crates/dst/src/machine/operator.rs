@@ -305,7 +305,7 @@ impl World<User<'_>> {
         let Some(&at_us) = self.app.operator.committed_us.get(&(group, index)) else {
             return Ok(());
         };
-        let was_short = self.checkers.short_of_space_until_us(Some(m)) >= Some(at_us);
+        let was_short = self.checkers.short_of_space_until_us(m) >= Some(at_us);
         if was_short || self.slots[m].damaged.is_some() {
             return Ok(());
         }

@@ -146,19 +146,23 @@ impl TimeChecker {
         Ok(())
     }
 
-    /// Returns whether the request is a write that a member with a bad disk may have passed on to a peer
-    /// that has gone away since. Nobody can tell then whether it has taken effect.
+    /// Returns whether the request is a write that its member has passed on, and whose tunnel has ended with a
+    /// link or a peer. Nobody can tell then whether it has taken effect.
     fn is_lost_in_relay(&self, request: &Request) -> bool {
         let Request { member, began_us, ended_us, .. } = *request;
-        let mut faults = self.faults.between(began_us, ended_us);
-        let may_relay = self.timing.relays_calls
-            && faults.any(|it| it.affects(member) && it.device().is_some());
-        let mut peers = (0..self.timing.members).filter(|it| *it != member);
+        let paths = self.paths(Standard::MembersUsed, began_us, ended_us);
+        let may_be_lost = |peer: usize| {
+            paths.delay_us(|it| it.joins(member, peer)) >= self.timing.election_us
+                || !self.has_run(peer, began_us, ended_us)
+        };
 
-        may_relay
-            && request.demands.contains(&Demand::Write)
+        request.demands.contains(&Demand::Write)
             && matches!(&request.end, RequestEnd::Failed(error) if error.contains("connection lost"))
-            && peers.any(|peer| !self.has_run(peer, began_us, ended_us))
+            && paths
+                .faults
+                .iter()
+                .any(|it| it.affects(member) || it.links.iter().any(|it| it.1 == member))
+            && (0..self.timing.members).filter(|it| *it != member).any(may_be_lost)
     }
 
     /// A member that has started refuses some requests until a leader has confirmed that it is current.
@@ -394,6 +398,12 @@ impl TimeChecker {
         // The request's timeout begins after this wait ("After a start" in `docs/concepts/failures.md`).
         if self.may_be_catching_up(member, began_us) {
             limit_us += 2 * self.timing.election_us + 2 * SECOND;
+        }
+
+        // The timeout of a call that is passed on runs at the other member.
+        if self.timing.relays_calls {
+            let ways_us = (0..self.timing.members).map(|peer| 2 * paths.hop_us(member, peer));
+            limit_us += ways_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
         }
 
         // Without a leader, a server's read waits for up to two timeouts, as the manual says.

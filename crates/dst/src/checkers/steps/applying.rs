@@ -24,8 +24,9 @@ impl Inspection<'_> {
         applier: &Applier<M>,
         step: &ApplyWorkerStep<'_>,
     ) -> Checked {
-        self.monitors.ends_checkpoint =
-            matches!(step, ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_)));
+        let ends_checkpoint = matches!(step, ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_)));
+        self.monitors.saved_file_bytes =
+            ends_checkpoint.then(|| applier.store().sizes().file_bytes);
 
         match step {
             // A request replaces an automatic defragmentation, and waits for checkpoints of its own.
@@ -61,8 +62,8 @@ impl Inspection<'_> {
         if self.monitors.files.follow_checkpoints(applier.store()) {
             self.check_checkpoint(applier.store())?;
         }
-        if std::mem::take(&mut self.monitors.ends_checkpoint) {
-            self.check_shrinks(applier)?;
+        if let Some(saved_bytes) = self.monitors.saved_file_bytes.take() {
+            self.check_shrinks(applier, saved_bytes)?;
             self.check_defragments(applier)?;
         }
 
@@ -105,6 +106,7 @@ impl Inspection<'_> {
                 snapshot.index
             );
             self.checkers.safety.adopt(group, snapshot.index, snapshot.conf.clone());
+            self.checkers.unsaved_imports.insert((group, node));
         }
 
         // A replica does not decide again on the configuration changes that it had already applied.
@@ -136,8 +138,9 @@ impl Inspection<'_> {
         Ok(())
     }
 
-    /// Checks that the member shrinks an oversized store file without waiting to be idle.
-    fn check_shrinks<M: StateMachine>(&self, applier: &Applier<M>) -> Checked {
+    /// Checks that the member shrinks an oversized store file without waiting to be idle. The checkpoint has
+    /// left the file with `saved_bytes`. Pages that are spilled after it count towards the next one.
+    fn check_shrinks<M: StateMachine>(&self, applier: &Applier<M>, saved_bytes: u64) -> Checked {
         let (m, sizes) = (self.m, applier.store().sizes());
         ensure!(
             sizes.file_bytes <= STORE_BYTES_MAX,
@@ -146,6 +149,7 @@ impl Inspection<'_> {
         );
         ensure!(
             !applier.is_too_long()
+                || sizes.file_bytes > saved_bytes
                 || applier.is_defragmenting()
                 || applier.is_checkpoint_postponed(),
             "restless",

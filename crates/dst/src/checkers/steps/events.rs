@@ -24,6 +24,7 @@ impl Inspection<'_> {
             }
             Action::Cancel { token } => _ = self.end_request(token),
             Action::SnapshotDurable { group, .. } => {
+                self.checkers.unsaved_imports.remove(&(group, self.monitors.node));
                 if let Some(time) = &mut self.checkers.time {
                     time.on_snapshot_durable(self.now_us, group, self.m);
                 }

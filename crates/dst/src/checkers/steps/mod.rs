@@ -29,6 +29,9 @@ use quorate_engine::types::{Entry, GroupId};
 use quorate_engine::witness::Step;
 use quorate_raft::Status;
 
+/// No deletion of a workload needs more free space than this.
+const NEARLY_FULL_BYTES: u64 = 8 << 20;
+
 /// A process whose step is being checked, with all that its tier knows of it.
 pub struct Inspection<'a> {
     pub checkers: &'a mut Checkers,
@@ -92,6 +95,10 @@ impl Inspection<'_> {
     ) -> Checked {
         // The leader's window for a follower can be full before the follower has all that is in it.
         self.time_memory(Task::Core, || core.disk_backlog_percent() >= 50);
+        if core.store_free_bytes() < NEARLY_FULL_BYTES {
+            self.checkers.nearly_full_us = Some(self.now_us);
+        }
+
         self.check_replicas(core, effects, news)?;
 
         let began_ms = std::mem::replace(&mut self.monitors.iteration_began_ms, core.now_ms());

@@ -57,7 +57,9 @@ impl Inspection<'_> {
         checkers.machines.insert(monitors.node, self.m);
         checkers.grace_periods.on_setting(core.config().deleted_grace_ms);
         for (&group, &applied) in &monitors.applied {
-            if !checkers.safety.confs.is_known(group)
+            // An import is promised only once it is durable.
+            let may_have_lost_import = checkers.unsaved_imports.remove(&(group, monitors.node));
+            if (may_have_lost_import || !checkers.safety.confs.is_known(group))
                 && let Some(status) = core.status(group).filter(|it| !it.conf.voters.is_empty())
             {
                 checkers.safety.adopt(group, applied, status.conf);

@@ -37,6 +37,10 @@ impl Inspection<'_> {
         match worker.next() {
             Some(WalJob::Write(batch)) if !self.is_wiped => {
                 let records = &batch.batch.records;
+                if !records.iter().any(|it| matches!(it, Record::Append { .. })) {
+                    self.checkers.bare_batch_us = self.now_us;
+                }
+
                 self.check_discarded_log(records)?;
                 self.checkers.safety.on_write(node, records);
                 self.monitors.files.latest_batch.on_write(records);

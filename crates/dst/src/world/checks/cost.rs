@@ -26,6 +26,7 @@ impl<A: Application> World<A> {
     }
 
     fn check_cost(&mut self, m: usize, group: GroupId, probe: Probe, demand: Demand) -> Checked {
+        let mut checked = Ok(());
         for _ in 0..ATTEMPTS {
             let own_uses = self.checkers.wal_uses + u64::from(demand == Demand::Write);
             self.run_until(self.now_us + PAUSE_US)?;
@@ -43,9 +44,12 @@ impl<A: Application> World<A> {
                 self.report.count("exact costs", 1);
                 let needed =
                     Cost::needed(demand, self.slots.len(), self.leader_of(group) == Some(m));
-                return needed.check(&what, self.now_us - began_us);
+                checked = needed.check(&what, self.now_us - began_us);
+                if checked.is_ok() || !cost::may_have_queued(&self.checkers, began_us) {
+                    break;
+                }
             }
         }
-        Ok(())
+        checked
     }
 }

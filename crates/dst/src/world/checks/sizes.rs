@@ -30,7 +30,10 @@ impl<A: Application> World<A> {
             let known =
                 member.core.used_bytes_of(group)? + u64::from(is_corrupted("size-forgotten"));
             let actual = applier.bytes_in_trees(group)?;
-            (known != actual).then(|| {
+
+            // A snapshot flushes a state in memory to its trees. The next checkpoint reports that growth.
+            let awaits_checkpoint = known < actual && applier.unsaved_entries() > 0;
+            (known != actual && !awaits_checkpoint).then(|| {
                 format!("member {m} to learn that group {group} uses {actual} bytes, not {known}")
             })
         })
