@@ -83,7 +83,8 @@ async fn check_costs(world: &Arc<World>) -> Checked {
     let leader = world.hosts().find(|host| leads(*host)).unwrap_or(0);
     for host in [leader, (leader + 1) % world.plan.members] {
         for (kind, demand) in KINDS {
-            let what = format!("group {}: a {kind:?} at member {host}", keyspace.group);
+            let role = if leads(host) { "the leader" } else { "a follower" };
+            let what = format!("group {}: a {kind:?} at member {host}, {role},", keyspace.group);
             let needed = || Cost::needed(demand, world.plan.members, leads(host));
             check_alone(world, &what, demand, needed, || send(kind, channel(host))).await?;
             world.recorder.count("exact costs", 1);
@@ -103,7 +104,10 @@ async fn check_alone<F: Future<Output = Result<(), Status>>>(
 ) -> Checked {
     let mut checked = broken!(
         "request-cost",
-        format!("{what} comes with other entries or work of a WAL each time")
+        format!(
+            "{what} needs {}, but an additional log entry or sync came with each of {ATTEMPTS} attempts",
+            needed()
+        )
     );
     for _ in 0..ATTEMPTS {
         let own_uses = lock(&world.checkers).wal_uses + u64::from(demand == Demand::Write);

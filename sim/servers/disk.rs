@@ -72,7 +72,7 @@ impl SimDisk {
             let (process, device) =
                 (&self.sim_process, if is_wal { Device::Wal } else { Device::Store });
             let begins_us = process.recorder.now_us() + process.debt_us();
-            process.charge_us(process.recorder.lasting_sync_us(process.host, device, begins_us));
+            process.delay_us(process.recorder.lasting_sync_us(process.host, device, begins_us));
             if let stall_us @ 1.. = process.rest_of_stall_us(Stall::Syncs(device)) {
                 process.charge_us(stall_us);
             }

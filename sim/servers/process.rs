@@ -119,6 +119,11 @@ impl SimProcess {
     pub fn charge_us(&self, us: u64) {
         let slow = self.slow_disk.load(Ordering::Relaxed);
         let us = if slow { us * SLOW_TIMES + SLOW_MORE_US } else { us };
+        self.delay_us(us);
+    }
+
+    /// Like `charge_us`, for a wait that a slow disk does not multiply.
+    pub fn delay_us(&self, us: u64) {
         self.debt_us.fetch_add(us, Ordering::Relaxed);
     }
 

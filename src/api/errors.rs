@@ -86,6 +86,10 @@ pub fn catching_up(why: &CatchingUp) -> Status {
     Status::unavailable(format!("quorate: {}", why.describe("keyspace")))
 }
 
+pub(crate) fn is_catching_up(status: &Status) -> bool {
+    status.message().starts_with("quorate: member is catching up in ")
+}
+
 /// Compares the message, because the lock and election services send every error with the code UNKNOWN.
 pub(crate) fn is_timeout(status: &Status) -> bool {
     status.message() == Status::from(ApiError::Timeout).message()

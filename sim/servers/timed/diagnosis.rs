@@ -108,9 +108,14 @@ pub(super) async fn check(run: &Arc<TimedRun>) -> Checked {
     let recent = Vec::from_iter(checker.faults.between(remembered_us, run.now_us()).cloned());
     let was_frozen = |host| checker.was_frozen(host, remembered_us, run.now_us());
     found.retain(|finding| !is_aftermath(finding, &recent, &returned, was_frozen));
-    check_explained(&found, &recent, &absent_since(began_us), elections)?;
+
+    // The finding about slow syncs counts the latest ones, however old they are.
+    let (slow_syncs, others): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|it| it.kind == "slow-fsync");
+    check_explained(&slow_syncs, &checker.faults.0, &[], elections)?;
+    check_explained(&others, &recent, &absent_since(began_us), elections)?;
     check_explained(&delays, &checker.faults.0, &absent_since(0), elections)?;
-    found.extend(delays);
+    let found = Vec::from_iter(slow_syncs.into_iter().chain(others).chain(delays));
 
     let is_due = |it: &&LastingFault| {
         let plan = &run.world.plan;

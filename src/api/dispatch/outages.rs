@@ -13,7 +13,7 @@ use crate::api::admission::redirect::{
     call_key, is_patient_write, is_repeated_elsewhere, refusal, reword_unsent_write, unsent_write,
 };
 use crate::api::admission::require_leader::{has_given_up_on_leader, is_go_client, needs_leader};
-use crate::api::errors::{is_no_leader, is_timeout};
+use crate::api::errors::{is_catching_up, is_no_leader, is_timeout};
 use crate::api::relay_channels::is_withheld;
 use crate::api::routing::detour::Detour;
 use crate::api::routing::forwarding::{self, Hop};
@@ -22,10 +22,12 @@ use crate::api::services::watch::relay;
 use crate::member::NodeHandle;
 use http_body::Body as _;
 use quorate_engine::io::{biased_select, until};
+use quorate_engine::runtime::readiness::Cause;
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -81,8 +83,9 @@ impl Services {
         }
 
         // The keyspace of a provisional request may turn out to be another.
-        let is_forwardable =
-            !peeked.is_health_probe() && request.extensions().get::<Provisional>().is_none();
+        let is_forwardable = !peeked.is_health_probe()
+            && !may_go_back_in_time(node, &peeked)
+            && request.extensions().get::<Provisional>().is_none();
         let outage = node.lasting_outage();
         let substitute = match (outage, is_forwardable) {
             (Some(_), true) if needs_quorum => node.substitute(),
@@ -193,11 +196,13 @@ impl Services {
         in_flight: Option<InFlight>,
     ) -> Response<Body> {
         let is_provisional = request.extensions().get::<Provisional>().is_some();
-        let detour = (rpc.may_be_repeatable() && !is_provisional)
+        let may_leave = !is_provisional && !may_go_back_in_time(&self.node, &peeked);
+        let detour = (rpc.may_be_repeatable() && may_leave)
             .then(|| Detour::new(self.destination.clone(), rpc, &request));
         let here = self.call_here(rpc, request, in_flight);
         let Some(detour) = detour else { return here.await };
 
+        let is_repeated = AtomicBool::new(false);
         let elsewhere = async {
             loop {
                 let host = detour.until_needed().await;
@@ -205,6 +210,7 @@ impl Services {
                     return std::future::pending().await;
                 };
 
+                is_repeated.store(true, Ordering::Relaxed);
                 let call = detour.channel(host, None).call(detour.request(body));
                 let response = biased_select! {
                     response = call => response,
@@ -216,7 +222,10 @@ impl Services {
             }
         };
         biased_select! {
-            response = here => response,
+            response = here => match is_repeated.load(Ordering::Relaxed) {
+                true => without_promise_of_withdrawal(rpc, response),
+                false => response,
+            },
             response = elsewhere => response,
         }
     }
@@ -255,7 +264,9 @@ impl Services {
         };
 
         match outcome {
-            Ok(response) if is_kept && is_outdated(&response) => Ok(None),
+            Ok(response) if is_kept && (is_outdated(&response) || is_not_ready(&response)) => {
+                Ok(None)
+            }
             Ok(response) => Ok(Some(forwarding::accept(&self.node, host, response))),
             Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
             Err(status) => Err(status),
@@ -276,9 +287,50 @@ impl Services {
     }
 }
 
+/// After a crash, the member does not know what it has served, so any other member may be behind that.
+fn may_go_back_in_time(node: &NodeHandle, peeked: &Peeked) -> bool {
+    node.catching_up().is_some_and(|it| it.cause == Cause::UncleanShutdown)
+        && peeked.is_serializable()
+}
+
+/// `server stopped` promises that a waiter's key is gone, but the call's repetition may have kept it.
+fn without_promise_of_withdrawal(rpc: &Rpc, response: Response<Body>) -> Response<Body> {
+    let stopped = Status::from(ApiError::Stopped);
+    let status = Status::from_header_map(response.headers());
+    match status.filter(|it| it.message() == stopped.message()) {
+        Some(status) if matches!(rpc.method(), "Lock" | "Campaign") => {
+            Status::new(status.code(), Status::from(ApiError::Timeout).message()).into_http()
+        }
+        _ => response,
+    }
+}
+
+/// Returns whether the other member has restarted, and has not begun the call.
+fn is_not_ready(response: &Response<Body>) -> bool {
+    Status::from_header_map(response.headers()).is_some_and(|it| is_catching_up(&it))
+}
+
 /// Like etcd's, the Lock and Election services give their timeouts the code UNKNOWN.
 fn is_unavailable(response: &Response<Body>) -> bool {
     Status::from_header_map(response.headers()).is_some_and(|it| {
         it.code() == tonic::Code::Unavailable || is_timeout(&it) || is_no_leader(&it)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::rpc_table::RPCS;
+
+    #[test]
+    fn a_repeated_lock_call_does_not_promise_that_its_key_is_gone() {
+        let error_of = |method: &str| {
+            let rpc = RPCS.iter().find(|rpc| rpc.method() == method).unwrap();
+            let response = Status::from(ApiError::Stopped).into_http();
+            Status::from_header_map(without_promise_of_withdrawal(rpc, response).headers()).unwrap()
+        };
+
+        assert!(is_timeout(&error_of("Lock")) && is_timeout(&error_of("Campaign")));
+        assert_eq!(error_of("Range").message(), "etcdserver: server stopped");
+    }
 }

@@ -40,10 +40,15 @@ pub struct Checkers {
     pub votes: BTreeMap<(NodeId, NodeId), u64>,
     /// When each replica last reported its leader as missing.
     pub(crate) missed_us: BTreeMap<(GroupId, NodeId), u64>,
+    /// When a leader last began a transfer, and when each group's was last postponed after a failure.
+    pub(crate) transfer_us: u64,
+    pub(crate) failed_transfer_us: BTreeMap<GroupId, u64>,
     /// Counts the committed entries and the steps of maintenance, each of which occupies a WAL.
     pub wal_uses: u64,
     /// When a WAL last began a batch without entries, as it does for a commit index or a trim.
     pub bare_batch_us: u64,
+    /// Counts the batches that a WAL has synced more than once.
+    pub(crate) repeated_syncs: u64,
     /// Only a timed run has this.
     pub time: Option<TimeChecker>,
 }
@@ -62,8 +67,11 @@ impl Checkers {
             unsaved_imports: BTreeSet::new(),
             votes: BTreeMap::new(),
             missed_us: BTreeMap::new(),
+            transfer_us: 0,
+            failed_transfer_us: BTreeMap::new(),
             wal_uses: 0,
             bare_batch_us: 0,
+            repeated_syncs: 0,
             time: None,
         }
     }

@@ -221,7 +221,10 @@ impl TimeChecker {
     /// Returns the counts that a run reports.
     pub fn counts(&self) -> [(&'static str, u64); 2] {
         let (met, unbounded) = self.bounded.get();
-        [("requests under lasting faults", met), ("such requests without a bound", unbounded)]
+        [
+            ("requests under lasting faults", met),
+            ("requests under lasting faults without a bound", unbounded),
+        ]
     }
 
     pub fn on_single_event(&mut self, now_us: u64) {

@@ -12,10 +12,11 @@ use crate::faults::Fault;
 use crate::kit::net::Delay;
 use crate::kit::raft::Checked;
 use crate::plan::{MS, Plan};
+use std::fmt;
 
 /// Two syncs take less than a hop.
 const HOP_US: u64 = 100 * MS;
-const SYNC_US: u64 = 40 * MS;
+pub(crate) const SYNC_US: u64 = 40 * MS;
 /// After this time, the last messages and syncs of the previous request have ended.
 pub const PAUSE_US: u64 = 3 * HOP_US + 2 * SYNC_US;
 /// A request is repeated if other work has shared the WAL with it, up to this many times.
@@ -25,6 +26,14 @@ pub const ATTEMPTS: usize = 4;
 pub struct Cost {
     pub hops: u64,
     pub syncs: u64,
+}
+
+impl fmt::Display for Cost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plural = |count| if count == 1 { "" } else { "s" };
+        let Cost { hops, syncs } = *self;
+        write!(f, "{hops} message{} and {syncs} sync{}", plural(hops), plural(syncs))
+    }
 }
 
 impl Cost {
@@ -52,12 +61,8 @@ impl Cost {
         ensure!(
             found == self,
             "request-cost",
-            "{what} has waited for {} messages and {} syncs ({}), but the protocol needs {} and {}",
-            found.hops,
-            found.syncs,
-            millis(took_us),
-            self.hops,
-            self.syncs
+            "{what} has waited for {found} ({}), but the protocol needs {self}",
+            millis(took_us)
         );
         Ok(())
     }

@@ -97,7 +97,9 @@ impl TimeChecker {
         let Some((from_us, until_us)) = self.attended(request) else { return Ok(NEVER_US) };
 
         // What a fault has held up must go on once that fault is over.
-        let recoveries_us = self.faults.between(from_us, until_us).map(|it| it.recovered_us);
+        let faults = self.faults.between(from_us, until_us);
+        let recoveries_us = faults.map(|it| it.recovered_us);
+        let recoveries_us = recoveries_us.filter(|at_us| !self.may_be_dropped(request, *at_us));
         let mut due_us = NEVER_US;
         for from_us in recoveries_us.filter(|it| *it < until_us).chain([from_us]) {
             due_us = due_us.min(self.check_duration(request, from_us, until_us)?);
@@ -107,6 +109,18 @@ impl TimeChecker {
             due_us = due_us.min(self.check_best_quorum(request, from_us, until_us)?);
         }
         Ok(due_us)
+    }
+
+    /// Returns whether a cut link may have swallowed the write on its way to a leader that still leads at
+    /// `at_us`. A connection would have delivered it or been reset, but a network of messages does neither.
+    fn may_be_dropped(&self, request: &Request, at_us: u64) -> bool {
+        let Request { group, member, began_us, .. } = *request;
+        let Some(leader) = self.leader_during(group, began_us, at_us) else { return false };
+        let mut faults = self.faults.between(began_us, at_us);
+
+        !self.timing.relays_calls
+            && request.demands.contains(&Demand::Write)
+            && faults.any(|it| it.fault == Fault::CutLink && it.links.contains(&(member, leader)))
     }
 
     fn count(&self, request: &Request, due_us: u64) {
@@ -347,7 +361,14 @@ impl TimeChecker {
         let paths = self.paths(Standard::MembersUsed, tenure.from_us, request.ended_us);
         let write_us = paths.demand_us(Demand::Write, request.member, tenure.member);
         if write_us < NEVER_US {
-            return tenure.from_us + 2 * write_us;
+            // A member that has missed the previous leader's entries needs two more round trips for those.
+            let tenures = self.tenures[&request.group].iter();
+            let mut earlier = tenures.filter(|it| it.term < tenure.term);
+            let has_missed = earlier.next_back().is_some_and(|previous| {
+                let paths = self.paths(Standard::MembersUsed, previous.from_us, tenure.from_us);
+                !paths.stays_in_touch(request.group, request.member, previous.member)
+            });
+            return tenure.from_us + (2 + u64::from(has_missed)) * write_us;
         }
 
         if self.cannot_commit(request, tenure) {
@@ -400,15 +421,18 @@ impl TimeChecker {
             limit_us += 2 * self.timing.election_us + 2 * SECOND;
         }
 
-        // The timeout of a call that is passed on runs at the other member.
+        let leader = self.leader_during(request.group, began_us, ended_us);
+        let is_led = leader.is_some_and(|it| paths.stays_in_touch(request.group, member, it));
+
+        // The timeout of a call that is passed on runs at the other member. Its tunnel may take two more
+        // round trips, and the call first waits for an ordinary election.
         if self.timing.relays_calls {
-            let ways_us = (0..self.timing.members).map(|peer| 2 * paths.hop_us(member, peer));
+            let ways_us = (0..self.timing.members).map(|peer| 6 * paths.hop_us(member, peer));
             limit_us += ways_us.filter(|us| *us < NEVER_US).max().unwrap_or(0);
+            limit_us += if is_led { 0 } else { self.timing.election_us / 2 };
         }
 
         // Without a leader, a server's read waits for up to two timeouts, as the manual says.
-        let leader = self.leader_during(request.group, began_us, ended_us);
-        let is_led = leader.is_some_and(|it| paths.stays_in_touch(request.group, member, it));
         if self.timing.relays_calls && request.demands == [Demand::Read] && !is_led {
             limit_us += each_us;
         }

@@ -115,10 +115,10 @@ fn check_requests() {
         checker.check_request(&request(Demand::Write, took_us, RequestEnd::Unanswered))
     });
 
-    // The leader's slow disk explains the time, but another member could lead.
+    // The leader's lack of CPU time explains the wait, but another member could lead.
     control("unmasked-fault", |corrupt| {
-        let checker = checker(Some((0, Fault::SlowWal, 300 * MS)));
-        let took_us = if corrupt { 400 * MS } else { 5 * MS };
+        let checker = checker(Some((0, Fault::Starved, 300 * MS)));
+        let took_us = if corrupt { 800 * MS } else { 5 * MS };
         checker.check_request(&request(Demand::Write, took_us, RequestEnd::Served))
     });
 

@@ -41,7 +41,9 @@ impl<A: Application> World<A> {
             // Allow time for an election, in case the leader has just been removed.
             self.run_until(self.now_us + 3 * self.plan.election_us())?;
 
-            let has_missed_it = self.slots.iter().any(|slot| slot.started_us >= reset_us);
+            // A member that has started since, or has got a group since, has not met the reset.
+            let has_missed_it = self.slots.iter().any(|slot| slot.started_us >= reset_us)
+                || self.checkers.transfer_us >= reset_us;
             if !(has_missed_it && self.plan.on(Fault::Reset)) {
                 break;
             }
@@ -107,6 +109,7 @@ impl<A: Application> World<A> {
         // Ignore the groups in which a postponed transfer may have become due.
         for terms in [&mut terms, &mut now] {
             terms.retain(|group, _| due_us.get(group).is_none_or(|due_us| *due_us > self.now_us));
+            terms.retain(|group, _| self.checkers.failed_transfer_us.get(group) < Some(&began_us));
             terms.retain(|group, _| !fragile.contains(group));
         }
         // A member that was impaired gets its share of the keyspaces back at some later review. So does

@@ -267,7 +267,10 @@ impl<A: Application> World<A> {
         let first_us = self.chaos.nemesis.begin(&self.plan, from_us);
         self.schedule_act(first_us);
         self.chaos.is_on = true;
-        self.chaos.lasting.0.iter().for_each(|_| self.report.faults.fired(Fault::Episodes));
+        for episode in self.chaos.lasting.0.clone() {
+            self.report.faults.fired(Fault::Episodes);
+            self.note(|| format!("an episode is planned: {episode}"));
+        }
         self.start_upgrades();
         self.add_early_learner();
         let mut end_us = self.plan.faults_end_us();

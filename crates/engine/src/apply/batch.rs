@@ -71,6 +71,8 @@ pub struct AppliedBatch<M: StateMachine> {
     /// Index of the last entry processed. This equals the group's applied index, unless the entries
     /// were skipped as already applied.
     pub index: LogIndex,
+    /// The applied index of `view`.
+    pub view_index: LogIndex,
     /// Term of the entry at `index`.
     pub term: Term,
     /// The results of this process's own requests, in log order.

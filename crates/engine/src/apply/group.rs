@@ -63,6 +63,7 @@ impl<M: StateMachine> GroupState<M> {
         let mut batch = AppliedBatch {
             group: self.group,
             index: self.meta.applied,
+            view_index: self.meta.applied,
             term: self.meta.term,
             results: built.results,
             changes: built.changes,

@@ -149,7 +149,7 @@ pub fn publish_into<M: StateMachine>(
     mut batch: Box<AppliedBatch<M>>,
     effects: &mut Vec<Effect<M>>,
 ) {
-    let (group, applied) = (batch.group, batch.index);
+    let (group, applied) = (batch.group, batch.view_index);
     effects.reserve(5 + batch.results.len());
 
     effects.push(Effect::View { group, applied, view: batch.view.clone() });

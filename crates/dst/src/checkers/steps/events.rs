@@ -11,6 +11,7 @@ use quorate_engine::core::effect::Effect;
 use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::output::SoftState;
 use quorate_engine::repair::RepairEvent;
+use quorate_engine::types::transfer::TransferDelay;
 use quorate_engine::types::{GroupId, LogIndex, NodeId};
 use quorate_raft::probes::probe;
 use quorate_raft::{Note, Role};
@@ -117,6 +118,12 @@ impl Inspection<'_> {
                 if pinned.iter().any(|(other, at)| other != group && *at == meta.index) {
                     probe("pins-at-one-index");
                 }
+            }
+            Event::LeaderTransferBegun { .. } => self.checkers.transfer_us = self.now_us,
+            Event::LeaderTransferPostponed {
+                group, delay: TransferDelay::FailedAttempt, ..
+            } => {
+                self.checkers.failed_transfer_us.insert(*group, self.now_us);
             }
             Event::SnapshotInstalled { .. } => probe("snapshot-installed"),
             Event::Checkpointed(_) => probe("checkpoint-finished"),

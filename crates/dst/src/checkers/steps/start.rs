@@ -9,6 +9,7 @@ use crate::{broken, ensure};
 use quorate_engine::StateMachine;
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::core::Core;
+use quorate_engine::multiraft::output::BOOT_INDEX;
 use quorate_engine::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,10 +57,15 @@ impl Inspection<'_> {
         checkers.early.read_indexes.on_start(monitors.node);
         checkers.machines.insert(monitors.node, self.m);
         checkers.grace_periods.on_setting(core.config().deleted_grace_ms);
+
+        // An import is promised only once it is durable. Without it, the group is new again.
+        let unsaved = checkers.unsaved_imports.extract_if(.., |(_, at)| *at == monitors.node);
+        let imports = Vec::from_iter(unsaved.map(|(group, _)| group));
+        imports.iter().for_each(|group| checkers.safety.found(*group, vec![monitors.node]));
+
         for (&group, &applied) in &monitors.applied {
-            // An import is promised only once it is durable.
-            let may_have_lost_import = checkers.unsaved_imports.remove(&(group, monitors.node));
-            if (may_have_lost_import || !checkers.safety.confs.is_known(group))
+            if (imports.contains(&group) && applied > BOOT_INDEX
+                || !checkers.safety.confs.is_known(group))
                 && let Some(status) = core.status(group).filter(|it| !it.conf.voters.is_empty())
             {
                 checkers.safety.adopt(group, applied, status.conf);

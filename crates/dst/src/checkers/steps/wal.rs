@@ -32,6 +32,7 @@ impl Inspection<'_> {
     pub(super) fn before_wal_job(&mut self, worker: &WalWorker) -> Checked {
         let node = self.monitors.node;
         self.monitors.files.wal_jobs += 1;
+        self.monitors.files.syncs = self.disk.ops().syncs;
         self.monitors.files.unsynced_bytes = self.disk.unsynced_bytes();
 
         match worker.next() {
@@ -60,7 +61,7 @@ impl Inspection<'_> {
     ) -> Checked {
         let (node, files) = (self.monitors.node, &mut self.monitors.files);
         files.damaged_entries = worker.wal.damaged_entries();
-        files.syncs = self.disk.ops().syncs;
+        let syncs_before = std::mem::replace(&mut files.syncs, self.disk.ops().syncs);
         let is_one_in = |count| (files.wal_jobs + self.process).is_multiple_of(count);
 
         match result {
@@ -73,6 +74,7 @@ impl Inspection<'_> {
                 self.check_batches_on_disk(batches)?;
             }
             Some(Action::Persisted { .. }) if !self.is_wiped => {
+                self.checkers.repeated_syncs += u64::from(files.syncs > syncs_before + 1);
                 self.checkers.safety.on_synced(node);
                 self.check_sync(&worker.wal)?;
             }

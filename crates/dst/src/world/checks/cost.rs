@@ -2,7 +2,7 @@
 
 use crate::kit::raft::Checked;
 use crate::timed::Demand;
-use crate::timed::cost::{self, ATTEMPTS, Cost, PAUSE_US};
+use crate::timed::cost::{self, ATTEMPTS, Cost, PAUSE_US, SYNC_US};
 use crate::world::{Application, Probe, World};
 use quorate_engine::types::GroupId;
 use std::rc::Rc;
@@ -14,6 +14,9 @@ impl<A: Application> World<A> {
         }
         self.chaos.lasting = cost::set_prices(Rc::make_mut(&mut self.plan));
         self.net.set_delay(self.plan.delay);
+
+        // A message that is still on a slow way would hold up those behind it.
+        self.run_until(self.net.busy_until_us())?;
 
         let groups = self.groups();
         let group = groups[self.plan.seed as usize % groups.len()];
@@ -35,8 +38,11 @@ impl<A: Application> World<A> {
             if A::demands(self, &call, None).first() != Some(&demand) {
                 return Ok(());
             }
-            let what = format!("group {group}: `{}` at member {m}", A::describe_call(&call).text);
+            let role = if self.leader_of(group) == Some(m) { "the leader" } else { "a follower" };
+            let what =
+                format!("group {group}: `{}` at member {m}, {role},", A::describe_call(&call).text);
             let (began_us, acked) = (self.now_us, self.calls.acked);
+            let repeated_syncs = self.checkers.repeated_syncs;
             self.clients[0].member = m;
             self.call_and_wait(group, call)?;
 
@@ -44,7 +50,11 @@ impl<A: Application> World<A> {
                 self.report.count("exact costs", 1);
                 let needed =
                     Cost::needed(demand, self.slots.len(), self.leader_of(group) == Some(m));
-                checked = needed.check(&what, self.now_us - began_us);
+
+                // The event queue prices a step of the WAL, however often that syncs.
+                let hidden_us =
+                    if self.checkers.repeated_syncs > repeated_syncs { SYNC_US } else { 0 };
+                checked = needed.check(&what, self.now_us - began_us + hidden_us);
                 if checked.is_ok() || !cost::may_have_queued(&self.checkers, began_us) {
                     break;
                 }
