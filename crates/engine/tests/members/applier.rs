@@ -71,6 +71,21 @@ fn a_configuration_change_without_a_membership_change_is_ignored_only_in_the_roo
     }
 }
 
+/// That happens to entries which have waited for the WAL while a snapshot was installed.
+#[test]
+fn entries_that_the_state_already_has_do_not_set_the_published_index_back() {
+    let (mut cluster, id) = Cluster::idle_member(|_| {});
+    let applier = cluster.applier_mut(id);
+    let early = next_entry(applier, Map::put("k", "1"));
+    applier.apply(GROUP, std::slice::from_ref(&early)).unwrap();
+    apply(applier, Map::put("k", "2"));
+
+    let batch = applier.apply(GROUP, std::slice::from_ref(&early)).unwrap().unwrap();
+
+    let effects = quorate_engine::core::effect::publish(Box::new(batch));
+    assert!(matches!(effects[0], Effect::View { applied, .. } if applied == early.index.next()));
+}
+
 const RESERVE_FILE_BYTES: u64 = 2 << 20;
 
 /// Applies a value of `bytes` bytes, fills the disk, and tries to checkpoint. Returns whether the
