@@ -117,7 +117,8 @@ impl World<User<'_>> {
         let _interrupted = stand_alone(disk.clone(), config.clone(), Tail::Kept, 0, &mut |_, _| {});
         copy.clear_crash_after();
         copy.kill_process();
-        stand_alone(disk.clone(), config.clone(), Tail::Kept, 0, &mut |_, _| {}).map_err(failed)?;
+        let named = stand_alone(disk.clone(), config.clone(), Tail::Kept, 0, &mut |_, _| {});
+        let named = named.map_err(failed)?;
 
         let before = retry_left_out(&disk, &config).map_err(failed)?;
         copy.flip_bit(&label, 0);
@@ -126,11 +127,12 @@ impl World<User<'_>> {
 
         let applier = boot(disk, config).map_err(failed)?.state.applier;
         let voters = applier.meta(group).map(|meta| &meta.conf.voters[..]);
+        let listed = applier.root().catalogue.groups.get(&group).cloned();
         ensure!(
             before.contains_key(&group) && after.is_empty() && voters == Some(&[node]),
             "foreign-store",
-            "member {m} leaves out {before:?} while its store of group {group} is wrong, and then \
-             {after:?}. That group's voters are {voters:?}"
+            "member {m} names {named:?} and leaves out {before:?} while its store of group {group} is \
+             wrong, and then {after:?}. That group's voters are {voters:?}, and it is listed as {listed:?}"
         );
         let view = applier.view(group).expect("the group has metadata");
         self.app.references[&group].check_state("a group that was left out", last, &view)
