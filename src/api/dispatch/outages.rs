@@ -22,7 +22,6 @@ use crate::api::services::watch::relay;
 use crate::member::NodeHandle;
 use http_body::Body as _;
 use quorate_engine::io::{biased_select, until};
-use quorate_engine::runtime::readiness::Cause;
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -83,9 +82,8 @@ impl Services {
         }
 
         // The keyspace of a provisional request may turn out to be another.
-        let is_forwardable = !peeked.is_health_probe()
-            && !may_go_back_in_time(node, &peeked)
-            && request.extensions().get::<Provisional>().is_none();
+        let is_forwardable =
+            !peeked.is_health_probe() && request.extensions().get::<Provisional>().is_none();
         let outage = node.lasting_outage();
         let substitute = match (outage, is_forwardable) {
             (Some(_), true) if needs_quorum => node.substitute(),
@@ -196,8 +194,7 @@ impl Services {
         in_flight: Option<InFlight>,
     ) -> Response<Body> {
         let is_provisional = request.extensions().get::<Provisional>().is_some();
-        let may_leave = !is_provisional && !may_go_back_in_time(&self.node, &peeked);
-        let detour = (rpc.may_be_repeatable() && may_leave)
+        let detour = (rpc.may_be_repeatable() && !is_provisional)
             .then(|| Detour::new(self.destination.clone(), rpc, &request));
         let here = self.call_here(rpc, request, in_flight);
         let Some(detour) = detour else { return here.await };
@@ -285,12 +282,6 @@ impl Services {
             _ => self.authenticate_and_call(rpc, request, in_flight).await,
         }
     }
-}
-
-/// After a crash, the member does not know what it has served, so any other member may be behind that.
-fn may_go_back_in_time(node: &NodeHandle, peeked: &Peeked) -> bool {
-    node.catching_up().is_some_and(|it| it.cause == Cause::UncleanShutdown)
-        && peeked.is_serializable()
 }
 
 /// `server stopped` promises that a waiter's key is gone, but the call's repetition may have kept it.

@@ -165,7 +165,8 @@ impl Services {
         let node = &self.node;
         let must_wait = !node.has_leader() && needs_leader(request.headers())
             || !node.is_current() && rpc.needs_state()
-            || node.is_behind_relayed() && rpc.is_for_any_member();
+            || node.is_behind_relayed() && rpc.is_for_any_member()
+            || forwarding::needs_barrier(&request);
         if must_wait {
             return Box::pin(self.clone().call_when_current(rpc, request, in_flight));
         }
@@ -185,7 +186,7 @@ impl Services {
         in_flight: Option<InFlight>,
     ) -> http::Response<TonicBody> {
         let node = &self.node;
-        let headers = request.headers();
+        let (headers, needs_barrier) = (request.headers(), forwarding::needs_barrier(&request));
         let admitted = async {
             if rpc.needs_state() {
                 first_leader(node, headers, rpc.method() == "Watch").await?;
@@ -197,6 +198,9 @@ impl Services {
             }
             if rpc.is_for_any_member() {
                 node.reach_relayed().await?;
+            }
+            if needs_barrier {
+                node.read_barrier().await?;
             }
             Ok(())
         };

@@ -14,6 +14,7 @@ use crate::member::logins::Login;
 use crate::member::{NodeHandle, Outage};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use quorate_engine::io::BoxFuture;
+use quorate_engine::runtime::readiness::Cause;
 use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate_kv::types::{GroupId, NodeId};
 use std::sync::Arc;
@@ -193,6 +194,13 @@ impl Detour {
         }
     }
 
+    /// After a crash, this member does not know what it has served, so any other may be behind that.
+    fn may_go_back_in_time(&self) -> bool {
+        let cause = self.replica().and_then(|replica| replica.catching_up()).map(|it| it.cause);
+        let may_be_stale = ["Range", "RangeStream", "Txn", "Watch", "Observe", "Leader"];
+        cause == Some(Cause::UncleanShutdown) && may_be_stale.contains(&self.rpc.method())
+    }
+
     /// Returns a channel to `member`, which may be this one, whose requests carry the client's metadata.
     /// `login` is one that this member has accepted earlier.
     pub fn channel(&self, member: NodeId, login: Option<&Login>) -> RelayChannel {
@@ -208,6 +216,9 @@ impl Detour {
         let keyspace = keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE);
         forwarding::write_origin_headers(&mut headers, keyspace, &via);
         forwarding::write_hop(&mut headers, Hop::Detour);
+        if self.may_go_back_in_time() {
+            forwarding::write_barrier(&mut headers);
+        }
 
         let credentials = Credentials::of(&headers, &Default::default());
         let known = self.replica().and_then(|replica| credentials.known_login(&replica));

@@ -35,6 +35,8 @@ const PORT: &str = "quorate-via-port";
 const HOP: &str = "quorate-via-hop";
 const VOUCHER: &str = "quorate-via-login";
 pub(crate) const RESUME: &str = "quorate-via-resume";
+/// In a detour: the call must see every write that was acknowledged before it.
+const BARRIER: &str = "quorate-via-barrier";
 /// In the response to a detour: the index that the serving member had applied.
 const APPLIED: &str = "quorate-via-applied";
 const PORTS: [Serves; 5] =
@@ -57,7 +59,7 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         Some(name) => headers.insert(CERTIFICATE, text(&name.0)),
         None => headers.remove(CERTIFICATE),
     };
-    for name in [HOP, VOUCHER, RESUME] {
+    for name in [HOP, VOUCHER, RESUME, BARRIER] {
         headers.remove(name);
     }
 
@@ -73,6 +75,14 @@ pub(crate) fn write_hop(headers: &mut HeaderMap, hop: Hop) {
         Hop::ToHost => headers.remove(HOP),
         Hop::Detour => headers.insert(HOP, HeaderValue::from_static("detour")),
     };
+}
+
+pub(crate) fn write_barrier(headers: &mut HeaderMap) {
+    headers.insert(BARRIER, HeaderValue::from_static("1"));
+}
+
+pub(crate) fn needs_barrier<B>(request: &Request<B>) -> bool {
+    request.extensions().get() == Some(&Hop::Detour) && request.headers().contains_key(BARRIER)
 }
 
 pub(crate) fn write_voucher(headers: &mut HeaderMap, Voucher { user, password }: &Voucher) {

@@ -181,29 +181,6 @@ fn a_member_serves_nothing_older_than_it_has_passed_on() {
 
 #[requires(strace)]
 #[test]
-fn after_a_crash_a_member_passes_on_no_serializable_read() {
-    let mut cluster = Cluster::start("detour-crash", 3, &["--election-timeout=3000"]);
-    let [leader, victim, other] = runtime().block_on(roles(&cluster));
-    cluster.members[victim].kill();
-    let add = ["member", "add", "x", "--learner", "--peer-urls=http://127.0.0.1:1"];
-    ctl_until_ok(&cluster.members[leader], &add);
-
-    // The member must not catch up before its WAL hangs.
-    [leader, other].iter().for_each(|at| cluster.members[*at].signal(Signal::STOP));
-    cluster.members[victim].start();
-    let victim = &cluster.members[victim];
-    wait_for_readiness(victim, 503);
-    let _tracer = hang(victim, "fsync,fdatasync");
-    [leader, other].iter().for_each(|at| cluster.members[*at].signal(Signal::CONT));
-
-    ctl_until_ok(victim, &["put", "k", "v"]);
-    let read = pb::RangeRequest { serializable: true, ..get("k") };
-    let refused = runtime().block_on(async { kv(victim).range(read).await });
-    assert!(refused.expect_err("it has not caught up").message().contains("catching up"));
-}
-
-#[requires(strace)]
-#[test]
 fn a_login_holds_at_the_other_member_until_its_password_changes() {
     let cluster = Cluster::start("detour-auth", 3, &["--auth-token-ttl=8", "--bcrypt-cost=4"]);
     ok(&cluster.members[0], &["user", "add", "ann:one"]);

@@ -107,6 +107,7 @@ impl World<User<'_>> {
             return Ok(());
         }
         copy.flip_bit(&label, 0);
+        let wrong_label = copy.contents(&label);
         self.report.count("left-out groups", 1);
 
         let failed = |error: BootError| Violation {
@@ -121,7 +122,12 @@ impl World<User<'_>> {
         let named = named.map_err(failed)?;
 
         let before = retry_left_out(&disk, &config).map_err(failed)?;
-        copy.flip_bit(&label, 0);
+
+        // A group that is in no checkpoint yet gets a new store, from its whole log.
+        let is_rebuilt = copy.contents(&label) != wrong_label;
+        if !is_rebuilt {
+            copy.flip_bit(&label, 0);
+        }
         let after = retry_left_out(&disk, &config).map_err(failed)?;
         copy.crash();
 
@@ -129,7 +135,9 @@ impl World<User<'_>> {
         let voters = applier.meta(group).map(|meta| &meta.conf.voters[..]);
         let listed = applier.root().catalogue.groups.get(&group).cloned();
         ensure!(
-            before.contains_key(&group) && after.is_empty() && voters == Some(&[node]),
+            before.contains_key(&group) != is_rebuilt
+                && after.is_empty()
+                && voters == Some(&[node]),
             "foreign-store",
             "member {m} names {named:?} and leaves out {before:?} while its store of group {group} is \
              wrong, and then {after:?}. That group's voters are {voters:?}, and it is listed as {listed:?}"
