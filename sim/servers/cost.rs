@@ -121,7 +121,7 @@ async fn check_alone<F: Future<Output = Result<(), Status>>>(
         let checkers = lock(&world.checkers);
         if checkers.wal_uses == own_uses {
             checked = needed().check(what, world.recorder.now_us() - began_us);
-            if checked.is_ok() || !cost::may_have_queued(&checkers, began_us) {
+            if checked.is_ok() || !cost::may_have_queued(checkers.bare_batch_us, began_us) {
                 break;
             }
         }

@@ -4,6 +4,7 @@
 //! `--force-new-cluster`, or start a member that has broken Raft's promises. `Lineage` tells these cases
 //! apart by what each member has recovered.
 
+use super::lineage::Lineage;
 use super::world::{Machine, Role, World};
 use crate::checkers::views::Publication;
 use crate::isolation::lock;
@@ -21,27 +22,15 @@ use quorate_engine::managed::Managed;
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use quorate_engine::repair::RepairEvent;
 use quorate_engine::transport::{Refusal, RefusalWitness};
-use quorate_engine::types::{ClusterId, GroupId, Incarnation, NodeId};
+use quorate_engine::types::GroupId;
 use quorate_engine::witness::{Step, StepWitness};
 use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::store::StoreJob;
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, Weak};
 
 pub type Witnesses = Vec<Box<dyn Any + Send + Sync>>;
-
-/// The Raft history that the machines' members are part of.
-#[derive(Default)]
-pub struct Lineage {
-    /// Counts the histories, so that a process of an earlier one is no longer checked.
-    number: u64,
-    cluster: Option<ClusterId>,
-    directories: BTreeMap<NodeId, Incarnation>,
-    /// Whether a member has taken part that the history cannot account for.
-    is_abandoned: bool,
-}
 
 impl World {
     /// Stops checking the present history, because a member returns with less than it has promised.

@@ -44,6 +44,7 @@ mod lasting;
 mod launch;
 mod leaderless;
 mod lease_holders;
+mod lineage;
 mod locks;
 mod log_capture;
 mod lost_disk;

@@ -2,7 +2,7 @@
 
 use super::checker::Checker;
 use super::connections::Connections;
-use super::inspection::Lineage;
+use super::lineage::Lineage;
 use super::net::Fabric;
 use super::process::SimProcess;
 use super::run_state::Recorder;

@@ -1,7 +1,7 @@
 //! Records who was present and who led during a timed run. `requests` and `elections` use that record.
 
 use super::paths::{Paths, Standard};
-use super::{Demand, Device, LastingFault, LastingFaults, NEVER_US, Request, Timing};
+use super::{Demand, Device, LastingFault, LastingFaults, NEVER_US, Timing};
 use crate::faults::Fault;
 use quorate_engine::types::{GroupId, LogIndex};
 use std::cell::Cell;
@@ -75,7 +75,7 @@ pub struct TimeChecker {
     /// The absences, by their beginning, during which a group has been moved to a better survivor.
     pub(super) detours: BTreeSet<(GroupId, u64)>,
     /// The times in which a replica has failed, by group and member.
-    failures: Vec<(GroupId, usize, Range<u64>)>,
+    pub(super) failures: Vec<(GroupId, usize, Range<u64>)>,
     /// By group and recipient, the time from the first offer of each Raft snapshot until its installation.
     pub(super) snapshots: BTreeMap<(GroupId, usize), Vec<Range<u64>>>,
     /// Whether the run must be as good as its best quorum, and not only as the members that it uses.
@@ -244,21 +244,6 @@ impl TimeChecker {
         for (_, _, time) in own {
             time.end = time.end.min(now_us + self.timing.request_timeout_us);
         }
-    }
-
-    /// Returns whether the request has met a failed replica at its own member, or at one that led meanwhile.
-    pub(super) fn has_met_failure(&self, request: &Request) -> bool {
-        let Request { group, member, began_us, ended_us, .. } = *request;
-        let has_led = |failed: usize| {
-            let mut tenures = self.tenures.get(&group).into_iter().flatten();
-            tenures
-                .any(|it| it.member == failed && it.from_us <= ended_us && began_us <= it.until_us)
-        };
-
-        self.failures.iter().any(|(of, failed, time)| {
-            let overlaps = time.start <= ended_us && began_us < time.end;
-            *of == group && overlaps && (*failed == member || has_led(*failed))
-        })
     }
 
     pub fn on_snapshot_offered(&mut self, now_us: u64, group: GroupId, member: usize) {

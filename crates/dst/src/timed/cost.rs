@@ -5,7 +5,6 @@
 //! layer of the product. What runs in parallel costs nothing.
 
 use super::{Demand, LastingFault, LastingFaults, millis};
-use crate::checkers::Checkers;
 use crate::checkers::invariants::control::control;
 use crate::ensure;
 use crate::faults::Fault;
@@ -68,9 +67,9 @@ impl Cost {
     }
 }
 
-/// Returns whether a request that began at `began_us` may have waited for a batch without entries.
-pub fn may_have_queued(checkers: &Checkers, began_us: u64) -> bool {
-    began_us <= checkers.bare_batch_us + SYNC_US + MS
+/// Returns whether a request that began at `began_us` may have waited for a batch that began at `batch_us`.
+pub fn may_have_queued(batch_us: u64, began_us: u64) -> bool {
+    began_us <= batch_us + SYNC_US + MS
 }
 
 /// Makes all other work of `plan` nearly free, and returns the delays of hops and syncs.

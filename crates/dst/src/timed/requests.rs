@@ -123,6 +123,21 @@ impl TimeChecker {
             && faults.any(|it| it.fault == Fault::CutLink && it.links.contains(&(member, leader)))
     }
 
+    /// Returns whether the request has met a failed replica at its own member, or at one that led meanwhile.
+    fn has_met_failure(&self, request: &Request) -> bool {
+        let Request { group, member, began_us, ended_us, .. } = *request;
+        let has_led = |failed: usize| {
+            let mut tenures = self.tenures.get(&group).into_iter().flatten();
+            tenures
+                .any(|it| it.member == failed && it.from_us <= ended_us && began_us <= it.until_us)
+        };
+
+        self.failures.iter().any(|(of, failed, time)| {
+            let overlaps = time.start <= ended_us && began_us < time.end;
+            *of == group && overlaps && (*failed == member || has_led(*failed))
+        })
+    }
+
     fn count(&self, request: &Request, due_us: u64) {
         let Request { member, began_us, ended_us, .. } = *request;
         let is_call =

@@ -37,6 +37,8 @@ pub struct Monitors {
     pub imports: BTreeSet<GroupId>,
     /// The index of the latest Raft snapshot that the member has offered for each group.
     pub pinned: BTreeMap<GroupId, LogIndex>,
+    /// The last entry of the root group that the core has handled.
+    pub followed_root: Option<LogIndex>,
     /// The store file's length, if the apply worker's running step ends a checkpoint.
     pub saved_file_bytes: Option<u64>,
     /// The checkpoints that have ended since the last step of a defragmentation that could go on.

@@ -80,6 +80,18 @@ impl Inspection<'_> {
         token: Token,
         answer: &RequestResult<M>,
     ) -> Checked {
+        // The member's status comes from its core, whichever worker sends the answer.
+        if let (Ok(AnswerOf::Root { index, .. }), Some(followed)) =
+            (answer, self.monitors.followed_root)
+        {
+            ensure!(
+                followed >= *index,
+                "told-too-early",
+                "member {} answers entry {index}, but its core has handled only {followed}",
+                self.m
+            );
+        }
+
         let Some(group) = self.end_request(token) else { return Ok(()) };
         let Ok(AnswerOf::Applied { index, .. } | AnswerOf::Barrier { applied: index, .. }) = answer
         else {

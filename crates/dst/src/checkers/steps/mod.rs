@@ -99,6 +99,7 @@ impl Inspection<'_> {
             self.checkers.nearly_full_us = Some(self.now_us);
         }
 
+        self.monitors.followed_root = core.applied_index(GroupId::ROOT);
         self.check_replicas(core, effects, news)?;
 
         let began_ms = std::mem::replace(&mut self.monitors.iteration_began_ms, core.now_ms());

@@ -55,7 +55,8 @@ impl<A: Application> World<A> {
                 let hidden_us =
                     if self.checkers.repeated_syncs > repeated_syncs { SYNC_US } else { 0 };
                 checked = needed.check(&what, self.now_us - began_us + hidden_us);
-                if checked.is_ok() || !cost::may_have_queued(&self.checkers, began_us) {
+                if checked.is_ok() || !cost::may_have_queued(self.checkers.bare_batch_us, began_us)
+                {
                     break;
                 }
             }
