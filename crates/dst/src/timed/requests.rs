@@ -47,7 +47,15 @@ pub struct Request {
 impl Request {
     fn bound_us(&self, paths: &Paths<'_>, leader: usize) -> u64 {
         let each = self.demands.iter().map(|it| paths.demand_us(*it, self.member, leader));
-        paths.timing.client_us + each.sum::<u64>()
+
+        // A member with a bad disk passes the call on, and a new tunnel takes two round trips.
+        let has_bad_disk =
+            paths.faults.iter().any(|it| it.device().is_some() && it.affects(self.member));
+        let is_relayed = paths.timing.relays_calls && has_bad_disk;
+        let tunnel_us =
+            if is_relayed { 4 * paths.delay_us(|it| it.joins(self.member, leader)) } else { 0 };
+
+        paths.timing.client_us + tunnel_us + each.sum::<u64>()
     }
 
     fn describe(&self) -> String {
