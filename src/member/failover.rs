@@ -36,23 +36,29 @@ impl NodeHandle {
         Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed))
     }
 
+    /// Returns whether the leader was lost so recently that an ordinary election may be replacing it.
+    pub(super) fn may_be_electing(&self) -> bool {
+        self.leaderless_for() < self.election_timeout() / 2
+    }
+
     /// Returns whether the keyspace has a leader. If one was lost just now, this first waits for its
-    /// successor, until half an election timeout after the loss.
+    /// successor.
     pub(crate) async fn finds_leader(&self) -> bool {
-        let limit = self.election_timeout() / 2;
         while !self.has_leader() {
-            let waited = self.leaderless_for();
-            if waited >= limit {
+            if !self.may_be_electing() {
                 return false;
             }
-            self.sleep_until(self.now() + Duration::from_millis(1) + waited / 4).await;
+            let pause = Duration::from_millis(1) + self.leaderless_for() / 4;
+            self.sleep_until(self.now() + pause).await;
         }
         true
     }
 
-    /// Returns whether the keyspace has a leader, or this member has begun to stop, by the `deadline`.
+    /// Returns whether the keyspace has a leader, or this member's stop ends the wait, by the `deadline`.
     pub(crate) async fn outwait_leaderlessness(&self, deadline: Mono) -> bool {
-        while !self.has_leader() && !self.is_draining() {
+        // A member that stops hands its leadership over, which must fail no request.
+        let must_stop = || self.is_draining() && !self.may_be_electing();
+        while !self.has_leader() && !must_stop() {
             if self.now() >= deadline {
                 return false;
             }

@@ -92,8 +92,7 @@ impl NodeHandle {
 
     /// Like `outage`, but ignores what may be an ordinary election.
     pub(crate) fn lasting_outage(&self) -> Option<Outage> {
-        let is_electing = || self.leaderless_for() < self.election_timeout() / 2;
-        self.outage().filter(|outage| *outage != Outage::NoLeader || !is_electing())
+        self.outage().filter(|outage| *outage != Outage::NoLeader || !self.may_be_electing())
     }
 
     /// Waits for the end of an ordinary election or start.

@@ -16,6 +16,7 @@ use quorate_kv::types::command::{PutRequest, RangeRequest};
 use quorate_kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyRange, Member, NodeId};
 use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -186,4 +187,27 @@ async fn a_clean_stop_does_not_vouch_for_a_replica_that_is_behind_a_relayed_answ
 
     // The marker has a record for each replica that may serve at once.
     assert!(marker_after(1_000).await.len() < marker_after(1).await.len());
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "the peers need ports on which nobody answers")]
+async fn a_member_that_stops_still_waits_for_the_successor_of_a_lost_leader() {
+    let silent = [0; 3].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let member = |id| Member {
+        id: NodeId(id),
+        peer_urls: vec![format!("http://{}", silent[id as usize - 1].local_addr().unwrap())],
+        ..Member::default()
+    };
+    let mut boot = lone_config(1, 1);
+    boot.bootstrap =
+        Bootstrap::New { members: [1, 2, 3].map(member).into(), groups: vec![GroupId::ROOT] };
+    let (_io, running) = open(&MemDisk::new(1), boot, "127.0.0.1:0").await;
+    let node = &running.handle;
+
+    node.drain();
+    node.slot.status.leader_lost_at.store(node.now().0, Ordering::Release);
+    assert!(node.outwait_leaderlessness(node.now() + Duration::from_secs(600)).await);
+
+    assert!(node.leaderless_for() >= node.election_timeout() / 2);
+    running.stop();
 }

@@ -114,8 +114,9 @@ impl World<User<'_>> {
     fn reset_time(&mut self, m: usize) {
         if !self.app.clocks.skews_ms.is_empty() {
             self.app.clocks.set_all();
-            self.up().into_iter().for_each(|m| self.set_clock(m));
         }
+        // Even a right clock needs a new reading if its machine has been suspended.
+        self.up().into_iter().for_each(|m| self.set_clock(m));
 
         let mut uninformed = self.up();
         uninformed.retain(|m| self.is_member(*m) && !self.app.clocks.informed.contains(m));

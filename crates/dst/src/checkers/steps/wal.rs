@@ -136,10 +136,15 @@ impl Inspection<'_> {
             return Ok(());
         }
 
-        // Freeing an old segment may first need space for a copy of its entries.
+        // Freeing an old segment may first need space for a copy of its entries. It also needs a write,
+        // which waits until the next check of the files has restored the deleted segments.
         let sizes = wal.sizes();
+        let mut paths = disk.files();
+        paths.retain(|path| path.parent() == Some(&files.wal_dir) && path.extension().is_some());
+        let segments = paths.iter().filter(|path| path.extension().is_some_and(|it| it == "wal"));
         ensure!(
             disk.free_bytes(&files.wal_dir).is_ok_and(|free| free < sizes.taken_bytes)
+                || segments.count() < sizes.segments
                 || sizes.segments <= SEGMENTS_ALWAYS_ALLOWED
                 || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
             "unbounded",
@@ -149,9 +154,7 @@ impl Inspection<'_> {
             sizes.needed_bytes
         );
 
-        let is_segment =
-            |path: &&PathBuf| path.parent() == Some(&files.wal_dir) && path.extension().is_some();
-        let count = disk.files().iter().filter(is_segment).count();
+        let count = paths.len();
         ensure!(
             count <= sizes.segments + SPARES_MAX,
             "unbounded",
