@@ -132,7 +132,7 @@ impl LastingFault {
 
     /// Returns what is left of `delay_us` if the fault ends first.
     fn until_end_us(&self, delay_us: u64, now_us: u64) -> u64 {
-        delay_us.min(self.until_us - now_us)
+        delay_us.min(self.until_us.saturating_sub(now_us))
     }
 
     pub fn device(&self) -> Option<Device> {
@@ -293,11 +293,16 @@ impl LastingFaults {
         now_us: u64,
     ) -> impl Iterator<Item = (Fault, u64)> {
         let is_hit = move |it: &&LastingFault| it.device() == Some(device) && it.affects(member);
-        let delays = self.active(now_us).filter(is_hit).map(move |it| match it.fault {
-            Fault::StutteringWal | Fault::StutteringStore => {
-                (it.fault, it.rest_of_stall_us(now_us))
-            }
-            fault => (fault, it.until_end_us(it.delay_us, now_us)),
+
+        // The delays follow each other, and none outlasts its fault.
+        let delays = self.active(now_us).filter(is_hit).scan(now_us, move |begins_us, it| {
+            let delay_us = match it.fault {
+                Fault::StutteringWal | Fault::StutteringStore => it.rest_of_stall_us(now_us),
+                _ => it.delay_us,
+            };
+            let delay_us = it.until_end_us(delay_us, *begins_us);
+            *begins_us += delay_us;
+            Some((it.fault, delay_us))
         });
         delays.filter(|(_, delay_us)| *delay_us > 0)
     }

@@ -29,8 +29,9 @@ impl<A: Application> World<A> {
     }
 
     fn check_cost(&mut self, m: usize, group: GroupId, probe: Probe, demand: Demand) -> Checked {
-        let mut checked = Ok(());
-        for _ in 0..ATTEMPTS {
+        // A request that may have queued behind another batch proves nothing, unless that always happens.
+        let mut doubtful = 0;
+        for _ in 0..3 * ATTEMPTS {
             let own_uses = self.checkers.wal_uses + u64::from(demand == Demand::Write);
             self.run_until(self.now_us + PAUSE_US)?;
 
@@ -54,13 +55,14 @@ impl<A: Application> World<A> {
                 // The event queue prices a step of the WAL, however often that syncs.
                 let hidden_us =
                     if self.checkers.repeated_syncs > repeated_syncs { SYNC_US } else { 0 };
-                checked = needed.check(&what, self.now_us - began_us + hidden_us);
-                if checked.is_ok() || !cost::may_have_queued(self.checkers.bare_batch_us, began_us)
-                {
-                    break;
+                let checked = needed.check(&what, self.now_us - began_us + hidden_us);
+                let is_doubtful = cost::may_have_queued(self.checkers.bare_batch_us, began_us);
+                doubtful += 1;
+                if checked.is_ok() || !is_doubtful || doubtful == ATTEMPTS {
+                    return checked;
                 }
             }
         }
-        checked
+        Ok(())
     }
 }
