@@ -299,7 +299,8 @@ pub(crate) impl World {
                 // Every other write is left to the replicas to compress, as a large one would be.
                 let core = &self.live(m).member.core;
                 if core.root().version >= ClusterVersion::V5 && call.is_multiple_of(2) {
-                    command.compress(core.config().request_bytes_max);
+                    let codec = quorate::kv::mvcc::Codec::of(core.root().version);
+                    command.compress(codec, core.config().request_bytes_max);
                 }
                 self.act(m, Action::Propose { group, token, command })
             }

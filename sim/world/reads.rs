@@ -98,7 +98,7 @@ impl Reading {
         let (bytes, kvs, counts) = (&mut self.bytes, &mut self.kvs, self.measured.is_none());
         let totals = read.advance(&mut { steps }, &mut |found| {
             if counts {
-                *bytes += found.without_value()?.1;
+                *bytes += found.fields()?.value_len;
             } else {
                 kvs.push(found.key_value()?);
                 *bytes += kvs.last().map_or(0, |kv| kv.value.len());

@@ -24,6 +24,7 @@ pub mod routing;
 pub(crate) mod rpc_latency;
 pub mod rpc_table;
 pub mod services;
+mod step_stream;
 
 pub use hyper_runtime::Spawner;
 pub use quorate_etcd_api::{convert, grpc, proto};

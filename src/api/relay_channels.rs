@@ -59,15 +59,11 @@ impl RelayChannel {
             Box::pin(async move {
                 poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreachable_status())?;
 
-                let fate = Arc::<OnceLock<Fate>>::default();
-                let request =
-                    request.map(|body| Body::new(TrackedBody { body, fate: fate.clone() }));
-                match service.call(request).await {
+                let tracker = Tracker::default();
+                match service.call(request.map(|body| tracker.track(body))).await {
                     Ok(response) => Ok(response.map(Body::new)),
-                    Err(_) => match fate.get_or_init(|| Fate::Withheld) {
-                        Fate::Withheld => Err(unreachable_status()),
-                        Fate::Sent => Err(connection_lost_status()),
-                    },
+                    Err(_) if tracker.withhold() => Err(unreachable_status()),
+                    Err(_) => Err(connection_lost_status()),
                 }
             })
         }))
@@ -91,6 +87,21 @@ impl Service<Request<Body>> for RelayChannel {
 enum Fate {
     Sent,
     Withheld,
+}
+
+/// Can take a request back until its body is sent.
+#[derive(Default)]
+pub(crate) struct Tracker(Arc<OnceLock<Fate>>);
+
+impl Tracker {
+    pub fn track(&self, body: Body) -> Body {
+        Body::new(TrackedBody { body, fate: self.0.clone() })
+    }
+
+    /// Makes sure that the body is never sent. Returns false if it is too late for that.
+    pub fn withhold(&self) -> bool {
+        matches!(self.0.get_or_init(|| Fate::Withheld), Fate::Withheld)
+    }
 }
 
 /// A request's body that records whether it has been sent.
@@ -262,4 +273,20 @@ pub(crate) fn is_withheld(status: &Status) -> bool {
 /// Returns the error for a forwarded request whose outcome is unknown.
 pub(crate) fn connection_lost_status() -> Status {
     ApiError::TimeoutConnectionLost.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::{BodyExt as _, Full};
+
+    #[tokio::test]
+    async fn a_body_is_either_sent_or_withheld() {
+        let body = || Body::new(Full::new(Bytes::from_static(b"a write")));
+        let [early, late] = [(); 2].map(|()| Tracker::default());
+        let (withheld, sent) = (early.track(body()), late.track(body()));
+
+        assert!(early.withhold() && withheld.collect().await.is_err());
+        assert!(sent.collect().await.is_ok() && !late.withhold());
+    }
 }

@@ -12,7 +12,8 @@
 //! more time than a keyspace with one.
 //!
 //! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
-//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". Each keyspace has one more
+//! `PERMIT_WAIT_MIN` for a permit. Others fail with "too many requests". A connection's backlog waits for
+//! its own turns first, so that it delays no other client. Each keyspace has one more
 //! permit, which the others cannot take. In-memory sorts share a budget of `ORDER_BYTES_MAX`.
 //!
 //! If a client stalls or takes too long (`ResponseTimeouts`), its read gives up its permit and its
@@ -49,8 +50,9 @@ pub fn slice_steps() -> usize {
 /// A turn counts for no longer than this, however long the disk or the machine has stalled.
 const CHARGE_MAX: Duration = Duration::from_millis(100);
 
-/// A long read waits this long for a permit, or for the request timeout if that is longer.
-const PERMIT_WAIT_MIN: Duration = Duration::from_secs(10);
+/// A long read waits this long for a permit, or for the request timeout if that is longer. It is as long
+/// as a response may take, because a waiting read holds a view of the store too.
+const PERMIT_WAIT_MIN: Duration = ResponseTimeouts::ANSWER.total;
 
 /// Timeouts for a client that reads a streamed response slowly. They are needed because the
 /// response holds a view of the store, which keeps pages from being reused.
@@ -138,6 +140,8 @@ pub struct LongReadQueue {
     filled: Notify,
     permits: Arc<Semaphore>,
     waiting: AtomicUsize,
+    /// The reads that wait behind others of their own connection. Its limits apply to them.
+    backlogged: AtomicUsize,
     order_bytes: AtomicUsize,
     held: Mutex<Vec<Weak<dyn Expire>>>,
     pub counters: LongReadCounters,
@@ -159,6 +163,7 @@ impl Default for LongReadQueue {
             filled: Notify::new(),
             permits: Arc::new(Semaphore::new(LONG_READS_MAX)),
             waiting: AtomicUsize::new(0),
+            backlogged: AtomicUsize::new(0),
             order_bytes: AtomicUsize::new(0),
             held: Mutex::default(),
             counters: LongReadCounters::default(),
@@ -170,7 +175,8 @@ impl LongReadQueue {
     /// Returns the number of running long reads and the number waiting for a permit.
     pub fn now(&self) -> (usize, usize) {
         let free = self.permits.available_permits();
-        (LONG_READS_MAX - free, self.waiting.load(Ordering::Relaxed))
+        let waiting = [&self.waiting, &self.backlogged].map(|it| it.load(Ordering::Relaxed));
+        (LONG_READS_MAX - free, waiting.iter().sum())
     }
 
     /// Queues a job for the group. The job is dropped if the member has stopped.
@@ -198,7 +204,7 @@ impl LongReadQueue {
             held.retain(|held| held.strong_count() > 0);
             held.iter().filter_map(Weak::upgrade).collect()
         };
-        let is_contended = self.waiting.load(Ordering::Relaxed) > 0;
+        let is_contended = self.now().1 > 0;
         let abandoned = held.iter().filter(|held| held.expire_stalled(now, is_contended)).count();
         self.counters.abandoned.fetch_add(abandoned as u64, Ordering::Relaxed);
     }
@@ -255,6 +261,8 @@ pub struct ReadPermit {
     /// A permit from the member-wide limit on long reads and, in a named keyspace, a permit from
     /// that keyspace's own limit.
     _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    /// The turn of the client's connection.
+    _turn: Option<OwnedSemaphorePermit>,
     order_bytes: usize,
 }
 
@@ -297,6 +305,7 @@ impl NodeHandle {
         let place = |permit| ReadPermit {
             shared: self.shared.clone(),
             _permits: (permit, own),
+            _turn: None,
             order_bytes: 0,
         };
 
@@ -305,8 +314,7 @@ impl NodeHandle {
             return Ok(place(permit));
         }
 
-        reads.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = WaitingGuard(&reads.waiting);
+        let _waiting = WaitingGuard::new(&reads.waiting);
         if reads.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
             return Err(refused());
         }
@@ -318,6 +326,21 @@ impl NodeHandle {
             Some(Err(_)) => Err(ApiError::Stopped),
             None => Err(refused()),
         }
+    }
+
+    /// Like `acquire_read_permit`, but first waits for `turn`, which the permit then holds.
+    pub(crate) async fn acquire_read_permit_after(
+        &self,
+        turn: impl Future<Output = Option<OwnedSemaphorePermit>>,
+    ) -> Result<ReadPermit, ApiError> {
+        let backlogged = WaitingGuard::new(&self.shared.frontend.long_reads.backlogged);
+        let turn = until(&*self.shared.io.clock, self.permit_deadline(), turn).await;
+        let turn = turn.ok_or(ApiError::TooManyRequests)?;
+        drop(backlogged);
+
+        let mut permit = self.acquire_read_permit().await?;
+        permit._turn = turn;
+        Ok(permit)
     }
 
     /// Waits for one of a named keyspace's own long-read permits. Returns `None` for the default
@@ -417,6 +440,13 @@ impl<T> Future for SlicedWork<T> {
 
 /// A guard that counts one read as waiting for a permit until it is dropped.
 struct WaitingGuard<'a>(&'a AtomicUsize);
+
+impl WaitingGuard<'_> {
+    fn new(count: &AtomicUsize) -> WaitingGuard<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        WaitingGuard(count)
+    }
+}
 
 impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {

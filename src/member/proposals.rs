@@ -6,7 +6,7 @@ use quorate_engine::io::until;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::RequestId;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_kv::mvcc::Compressor;
+use quorate_kv::mvcc::{Codec, Compressor};
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::limits::{COMPRESSION_STEP_BYTES, PENDING_PROPOSALS_MAX};
 use quorate_kv::types::reply::ClusterReply;
@@ -52,26 +52,34 @@ impl NodeHandle {
 
     /// Compresses the values of a write, so that no replica has to.
     async fn compress(&self, request: &mut Request) -> Result<(), ApiError> {
-        if lock(&self.shared.root).version < ClusterVersion::V5 {
+        let version = lock(&self.shared.root).version;
+        if version < ClusterVersion::V5 {
             return Ok(());
         }
 
+        let compressor = Compressor::new(Codec::of(version));
         match request.compressible_bytes(self.limits().request_bytes_max) {
             None => {}
-            Some(..=COMPRESSION_STEP_BYTES) => Compressor::default().finish(&mut request.command),
-            Some(bytes) => Box::pin(self.compress_in_slices(&mut request.command, bytes)).await?,
+            Some(..=COMPRESSION_STEP_BYTES) => compressor.finish(&mut request.command),
+            Some(bytes) => {
+                Box::pin(self.compress_in_slices(compressor, &mut request.command, bytes)).await?
+            }
         }
         Ok(())
     }
 
     /// Has the long-read worker compress a write of `bytes`, which would hold up this thread's clients.
-    async fn compress_in_slices(&self, write: &mut Command, bytes: usize) -> Result<(), ApiError> {
+    async fn compress_in_slices(
+        &self,
+        mut compressor: Compressor,
+        write: &mut Command,
+        bytes: usize,
+    ) -> Result<(), ApiError> {
         // A write that waited here would take memory that no limit counts. If the worker is that far
         // behind, the write goes on as it is, and the core's limits apply.
         let permits = self.permits().compressing_bytes.clone();
         let Ok(permit) = permits.try_acquire_many_owned(bytes as u32) else { return Ok(()) };
 
-        let mut compressor = Compressor::default();
         let mut copy = write.clone();
         let work = self.run_in_slices(move || {
             let _held = &permit;

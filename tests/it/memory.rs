@@ -309,6 +309,28 @@ async fn many_commands_and_many_watchers() {
 }
 
 #[tokio::test]
+async fn idle_watch_streams_keep_no_large_event() {
+    let mut it = Capped::with("idle-streams", std::iter::empty()).await;
+    let (channel, value) = (it.channel(), "v".repeat(200_000));
+
+    let mut streams = Vec::new();
+    for group in 0..16 {
+        let create = pb::WatchCreateRequest { key: key(group).into(), ..Default::default() };
+        let mut new = Vec::new();
+        for _ in 0..32 {
+            new.push(watch(channel.clone(), create.clone(), 2).await);
+        }
+
+        it.kv.put(put(&key(group), &value)).await.expect("a put");
+        // They share the connection's flow-control window, so none may be left unread.
+        let events = new.iter_mut().map(async |it| receive(it).await.1 + receive(it).await.1);
+        assert_eq!(futures_util::future::join_all(events).await, [2; 32]);
+        streams.append(&mut new);
+    }
+    it.check("512 idle streams that have each carried 200 kB");
+}
+
+#[tokio::test]
 async fn long_keys() {
     let stem = "k".repeat(100_000);
     let puts =

@@ -1,6 +1,9 @@
 //! A client that stalls in the middle of a long range gets the rest later, as of the same revision.
+//! One that asks for many at once gets them all.
 
-use crate::semantics::{Server, put, range, with_server};
+use crate::semantics::{Server, put, range, txn, with_server};
+use futures_util::future::join_all;
+use pb::request_op::Request as Op;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::kv::types::limits::LONG_READS_MAX;
@@ -55,6 +58,23 @@ fn stalled_range_streams_make_room_for_others_and_continue() {
                 count = chunk.count;
             }
             assert_eq!((keys, count), (KEYS, KEYS as i64));
+        }
+    });
+}
+
+#[test]
+fn a_burst_of_lists_on_one_connection_waits_for_its_turns() {
+    with_server("list-burst", &[], |server| async move {
+        // These are just too many for one time slice, and the filter keeps the answers small.
+        for n in 0..10 {
+            let puts = (0..110).map(|key| Op::RequestPut(put(&format!("k{n}/{key}"), "v")));
+            server.txn(txn(puts)).await.expect("a txn");
+        }
+        let request = pb::RangeRequest { min_mod_revision: 100, ..range("k", "l") };
+
+        let lists = join_all((0..1_500).map(|_| server.range(request.clone()))).await;
+        for list in lists {
+            assert_eq!(list.expect("a list").count, 1_100);
         }
     });
 }

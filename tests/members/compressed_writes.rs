@@ -13,7 +13,7 @@ fn text() -> String {
 
 fn compressed_put(key: &str) -> Request {
     let mut request = Etcd::put(key, &text());
-    request.compress(usize::MAX);
+    request.compress(quorate::kv::mvcc::Codec::Lz4, usize::MAX);
     request
 }
 

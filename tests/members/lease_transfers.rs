@@ -1,4 +1,4 @@
-//! What a change of the leader does to the leases' remaining times.
+//! What a change of the leader does to the leases' remaining times, and how quickly leases expire.
 
 use super::*;
 use quorate::kv::lease_messages::LeaseMessage;
@@ -188,4 +188,16 @@ fn leases_restart_if_the_transfer_has_timed_out_before_its_target_campaigns() {
     let order = cluster.intercepted.pop().expect("the leader has told the target to campaign");
     cluster.deliver(leader, to, order.message);
     expect_restart(&mut cluster, leader);
+}
+
+#[test]
+fn a_backlog_of_expired_leases_is_revoked_without_waiting_for_further_scans() {
+    let (mut cluster, id) = Cluster::led(1, 1, |_| {});
+    let grant = |lease| Command::LeaseGrant { id: LeaseId(lease), ttl_seconds: 5 };
+    let grants = Vec::from_iter((1..=3_000).map(|lease| cluster.propose(id, ROOT, grant(lease))));
+    cluster.wait_all(&grants);
+
+    let granted_ms = cluster.now_ms();
+    cluster.run_until("the expiry", 60_000, |it| it.view(id, ROOT).leases().unwrap().is_empty());
+    assert!(cluster.now_ms() - granted_ms < 5_000 + LATE_MS);
 }

@@ -92,7 +92,7 @@ fn writes(watched: usize, command: impl Fn(u64) -> Command + 'static) -> Load<Ke
         }),
         propose: Box::new(move |group, id, number| {
             let mut request = Request::from(command(number));
-            request.compress(usize::MAX);
+            request.compress(quorate_kv::mvcc::Codec::Lz4, usize::MAX);
             request.into_action(group, id)
         }),
     }

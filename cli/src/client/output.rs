@@ -3,9 +3,9 @@
 
 use super::{CommandResult, Failure, UNSUPPORTED};
 use crate::common::{format, go_quote, terminal};
+use bytes::BytesMut;
 use prost::{Message, Name};
-use prost_reflect::{DynamicMessage, SerializeOptions};
-use quorate::api::gateway::descriptors;
+use quorate::api::gateway::{JsonWriter, descriptors};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::mvccpb::KeyValue;
 use std::fmt::{Arguments, Display};
@@ -92,9 +92,9 @@ impl<'a> Renderings<'a> {
         match (format, self) {
             (Format::Simple, _) => (self.simple)(&mut printer),
             (Format::Fields, Renderings { fields: Some(fields), .. }) => fields(&mut printer),
-            (Format::Json, Renderings { json: Some(json), .. }) => printer.json(json),
+            (Format::Json, Renderings { json: Some(json), .. }) => printer.json(json.clone()),
             (Format::Json, Renderings { message: Some(message), .. }) => {
-                printer.json(&message.json())
+                printer.json(message.json())
             }
             (Format::Protobuf, Renderings { message: Some(message), json: None, .. }) => {
                 printer.out = message.protobuf();
@@ -131,18 +131,12 @@ impl<M: Message + Name> Printable for M {
         let kind = descriptors()
             .get_message_by_name(&M::full_name())
             .expect("every message has a descriptor");
-        let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice())
-            .expect("it was just encoded");
+        let mut encoded = BytesMut::with_capacity(self.encoded_len());
+        self.encode_raw(&mut encoded);
 
-        let options = SerializeOptions::new()
-            .stringify_64_bit_integers(false)
-            .use_enum_numbers(true)
-            .use_proto_field_name(true);
-        let mut text = Vec::new();
-        message
-            .serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options)
-            .expect("writing to memory cannot fail");
-        String::from_utf8(text).expect("JSON is text")
+        let mut writer = JsonWriter::new(kind, encoded.len(), "").with_bare_numbers();
+        writer.write(&mut encoded).expect("it was just encoded");
+        String::from_utf8(writer.take()).expect("JSON is text")
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -181,10 +175,16 @@ impl Printer {
         self.out.extend(format::table(names, rows).bytes());
     }
 
-    fn json(&mut self, text: &str) {
+    fn json(&mut self, mut text: String) {
         // Go's JSON encoder escapes these characters, so that its output is safe in HTML.
-        let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
-        self.line(format_args!("{text}"));
+        for (special, escaped) in [('<', "\\u003c"), ('>', "\\u003e"), ('&', "\\u0026")] {
+            if text.contains(special) {
+                text = text.replace(special, escaped);
+            }
+        }
+
+        self.out = terminal::line_for_output(text).into_bytes();
+        self.out.push(b'\n');
     }
 
     /// Writes a key or value on its own line: as raw bytes, or with `--hex` as `\xNN` for each

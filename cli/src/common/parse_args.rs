@@ -49,9 +49,16 @@ pub fn parse_as<T: FromArgMatches>(
     command: clap::Command,
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
 ) -> Result<T, clap::Error> {
-    fn with_values(command: clap::Command) -> clap::Command {
-        let names: Vec<String> =
-            command.get_subcommands().map(|one| one.get_name().to_string()).collect();
+    fn with_values(command: clap::Command, args: &[OsString]) -> clap::Command {
+        // Preparing every subcommand would take longer than a request does. A name may be abbreviated.
+        let is_named = |one: &&clap::Command| {
+            let mut names = one.get_all_aliases().chain([one.get_name()]);
+            names.any(|name| {
+                args.iter().any(|arg| name.as_bytes().starts_with(arg.as_encoded_bytes()))
+            })
+        };
+        let named = command.get_subcommands().filter(is_named);
+        let names: Vec<String> = named.map(|one| one.get_name().to_string()).collect();
 
         // An empty variable counts as unset, as in etcdctl.
         let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
@@ -79,11 +86,15 @@ pub fn parse_as<T: FromArgMatches>(
             _ => arg,
         });
 
-        names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
+        names.iter().fold(command, |command, name| {
+            command.mut_subcommand(name, |one| with_values(one, args))
+        })
     }
 
     let args = normalize_args::normalize(&command, args.into_iter().map(Into::into).collect());
-    T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
+    T::from_arg_matches(
+        &with_values(command, &args).args_override_self(true).try_get_matches_from(args)?,
+    )
 }
 
 /// Refuses `-` as a path, because its user expects a standard stream and not a file of that name.

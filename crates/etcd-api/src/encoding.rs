@@ -4,13 +4,16 @@
 //! event sends the same bytes after its own header fields.
 
 use crate::proto::etcdserverpb::ResponseHeader;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{
-    DecodeContext, WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, key_len,
-    message, skip_field, string,
+    DecodeContext, WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, message,
+    skip_field, string,
 };
 use prost::{DecodeError, Message};
+use quorate_kv::codec::key_value::Fields;
+use quorate_kv::mvcc::RangeEntry;
 use quorate_kv::mvcc::watch::{EventRefs, Picked};
+use quorate_kv::types::StorageError;
 use quorate_kv::types::reply::{Event, EventKind, KeyValue};
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -96,89 +99,66 @@ impl Message for WatchFrame {
     }
 }
 
-/// Appends one `events` field. `with_prev` is true if the watcher requested `prev_kv`.
-pub fn put_event(event: &Event, with_prev: bool, out: &mut BytesMut) {
-    let prev = event.prev_kv.as_ref().filter(|_| with_prev);
-    let kv_len = key_value_len(&event.kv, event.kv.value.len());
-    let delete = event.kind == EventKind::Delete;
-    let mut len = key_len(2) + encoded_len_varint(kv_len as u64) + kv_len;
-    if delete {
-        len += 2;
+/// Returns an event's key-value pairs with their field numbers. `with_prev` is true if the watcher
+/// requested `prev_kv`.
+pub fn pairs(event: &Event, with_prev: bool) -> impl Iterator<Item = (u32, &KeyValue)> {
+    let previous = event.prev_kv.as_ref().filter(|_| with_prev);
+    [(2, &event.kv)].into_iter().chain(previous.map(|kv| (3, kv)))
+}
+
+/// Returns the encoded length of an event, without and with its field header.
+pub fn event_len(event: &Event, with_prev: bool) -> (usize, usize) {
+    let kind = if event.kind == EventKind::Delete { 2 } else { 0 };
+    let len = kind + pairs(event, with_prev).map(|(_, kv)| entry_len(&kv.into())).sum::<usize>();
+    (len, field_len(len))
+}
+
+/// Appends one `events` field.
+fn put_event(event: &Event, with_prev: bool, out: &mut Vec<u8>) {
+    put_field_header(EVENTS_TAG, event_len(event, with_prev).0, out);
+    if event.kind == EventKind::Delete {
+        int64::encode(1, &1, out);
     }
-    if let Some(prev) = prev {
-        let prev_len = key_value_len(prev, prev.value.len());
-        len += key_len(3) + encoded_len_varint(prev_len as u64) + prev_len;
-    }
-    out.reserve(len + 16);
-    encode_key(EVENTS_TAG, WireType::LengthDelimited, out);
-    encode_varint(len as u64, out);
-    if delete {
-        encode_key(1, WireType::Varint, out);
-        encode_varint(1, out);
-    }
-    put_key_value(2, kv_len, &event.kv, out);
-    if let Some(prev) = prev {
-        put_key_value(3, key_value_len(prev, prev.value.len()), prev, out);
+
+    for (tag, kv) in pairs(event, with_prev) {
+        let fields = Fields::from(kv);
+        put_field_header(tag, fields.encoded_len(), out);
+        fields.put_before_value(out);
+        out.extend_from_slice(&kv.value);
+        fields.put_after_value(out);
     }
 }
 
-fn put_key_value(tag: u32, len: usize, kv: &KeyValue, out: &mut BytesMut) {
+/// Appends a range's entry as field `tag`, which is `ENTRIES_TAG` or `DELETED_TAG`. Its value is
+/// decompressed in place.
+pub fn put_entry(
+    tag: u32,
+    entry: &mut RangeEntry<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), StorageError> {
+    let fields = entry.fields()?;
+    put_field_header(tag, fields.encoded_len(), out);
+    fields.put_before_value(out);
+    entry.put_value(out)?;
+    fields.put_after_value(out);
+    Ok(())
+}
+
+/// Returns the number of bytes that `put_entry` appends.
+#[inline]
+pub fn entry_len(fields: &Fields<'_>) -> usize {
+    field_len(fields.encoded_len())
+}
+
+fn put_field_header(tag: u32, len: usize, out: &mut Vec<u8>) {
     encode_key(tag, WireType::LengthDelimited, out);
     encode_varint(len as u64, out);
-    put_bytes(1, &kv.key, out);
-    put_int(2, kv.create_revision, out);
-    put_int(3, kv.mod_revision, out);
-    put_int(4, kv.version, out);
-    put_bytes(5, &kv.value, out);
-    put_int(6, kv.lease.0, out);
 }
 
-/// Appends a key-value pair as field `tag`, which is `ENTRIES_TAG` or `DELETED_TAG`.
-pub fn put_entry(tag: u32, kv: &KeyValue, out: &mut BytesMut) {
-    put_key_value(tag, key_value_len(kv, kv.value.len()), kv, out);
-}
-
-/// Returns the number of bytes that `put_entry` would append for `kv` with a value of `value_len`
-/// bytes.
-pub fn entry_len(kv: &KeyValue, value_len: usize) -> usize {
-    let len = key_value_len(kv, value_len);
-    key_len(ENTRIES_TAG) + encoded_len_varint(len as u64) + len
-}
-
-/// Returns the encoded length of a `KeyValue`. It uses `value_len`, so `kv.value` need not be
-/// loaded.
-fn key_value_len(kv: &KeyValue, value_len: usize) -> usize {
-    bytes_len(kv.key.len())
-        + int_len(kv.create_revision)
-        + int_len(kv.mod_revision)
-        + int_len(kv.version)
-        + bytes_len(value_len)
-        + int_len(kv.lease.0)
-}
-
-// proto3 omits fields that are zero or empty. All tags here fit in one byte.
-
-fn put_bytes(tag: u32, value: &[u8], out: &mut BytesMut) {
-    if !value.is_empty() {
-        encode_key(tag, WireType::LengthDelimited, out);
-        encode_varint(value.len() as u64, out);
-        out.put_slice(value);
-    }
-}
-
-fn put_int(tag: u32, value: i64, out: &mut BytesMut) {
-    if value != 0 {
-        encode_key(tag, WireType::Varint, out);
-        encode_varint(value as u64, out);
-    }
-}
-
-fn bytes_len(len: usize) -> usize {
-    if len == 0 { 0 } else { 1 + encoded_len_varint(len as u64) + len }
-}
-
-fn int_len(value: i64) -> usize {
-    if value == 0 { 0 } else { 1 + encoded_len_varint(value as u64) }
+/// Returns the length of a field that holds `len` bytes. All tags here fit in one byte.
+#[inline]
+fn field_len(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
 }
 
 /// The events of one watch response, encoded back to back.
@@ -191,13 +171,14 @@ pub struct Encoded {
 
 impl Encoded {
     fn new(batches: &[EventRefs], with_prev: bool) -> Encoded {
-        let mut bytes = BytesMut::new();
+        let events = || batches.iter().flat_map(EventRefs::iter);
+        let mut bytes = Vec::with_capacity(events().map(|it| event_len(it, with_prev).1).sum());
         let mut ends = Vec::new();
-        for event in batches.iter().flat_map(EventRefs::iter) {
+        for event in events() {
             put_event(event, with_prev, &mut bytes);
             ends.push(bytes.len());
         }
-        Encoded { bytes: bytes.freeze(), ends: ends.into() }
+        Encoded { bytes: bytes.into(), ends: ends.into() }
     }
 }
 
@@ -300,7 +281,7 @@ mod tests {
             },
         ];
         for with_prev in [false, true] {
-            let mut encoded = BytesMut::new();
+            let mut encoded = Vec::new();
             for event in &events {
                 put_event(event, with_prev, &mut encoded);
             }
@@ -313,7 +294,7 @@ mod tests {
                 compact_revision: 77,
                 cancel_reason: "because".to_string(),
                 fragment: true,
-                events: encoded.freeze(),
+                events: encoded.into(),
             };
             let whole = WatchResponse {
                 header: Some(header),

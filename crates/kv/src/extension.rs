@@ -4,7 +4,7 @@ use super::action::{KvAction, KvAnswer};
 use super::compactor::Compactor;
 use super::deletions::Deletions;
 use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
-use super::mvcc::{Compressor, Deletion, Keyspace, is_simple_write};
+use super::mvcc::{Codec, Compressor, Deletion, Keyspace, is_simple_write, is_worth_trying};
 use super::request::Unproposed;
 use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
@@ -97,8 +97,8 @@ impl Request {
     /// refuses it.
     pub fn compressible_bytes(&self, request_bytes_max: usize) -> Option<usize> {
         let bytes_max = request_bytes_max.min(limits::COMPRESSED_COMMAND_BYTES_MAX);
-        let value_bytes = self.command.value_bytes();
-        if !(limits::COMPRESSED_VALUE_BYTES_MIN..=bytes_max).contains(&value_bytes) {
+        let has_nothing_to_try = self.command.all_values(|value| !is_worth_trying(value));
+        if has_nothing_to_try || self.command.value_bytes() > bytes_max {
             return None;
         }
 
@@ -107,9 +107,9 @@ impl Request {
     }
 
     /// Compresses the values of a put or a txn at once, if that pays.
-    pub fn compress(&mut self, request_bytes_max: usize) {
+    pub fn compress(&mut self, codec: Codec, request_bytes_max: usize) {
         if self.compressible_bytes(request_bytes_max).is_some() {
-            Compressor::default().finish(&mut self.command);
+            Compressor::new(codec).finish(&mut self.command);
         }
     }
 
@@ -275,6 +275,7 @@ impl CoreHooks<Keyspace> for KvExtension {
     fn on_progress(core: &mut Core, group: GroupId) {
         leases::start_timers(core, group);
         leases::retry_in_new_term(core, group);
+        leases::continue_expiry(core, group);
     }
 
     fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<Request> {

@@ -10,7 +10,7 @@
 
 use super::lease_handover::{self, Clock, Handover};
 use super::lease_messages::{LeaseMessage, LeaseOutcome, LeaseTimes};
-use super::lessor::{Lessor, Renewal};
+use super::lessor::{Lessor, Renewal, revokes_max};
 use super::types::command::LeaseLeader;
 use super::types::reply::LeaseChange;
 use super::types::{Command, GroupId, LeaseId, LogIndex, NodeId, Phase, RequestId, Term};
@@ -37,6 +37,9 @@ pub(super) struct GroupLeases {
     renewing: BTreeMap<(LeaseAsker, Term), WaitingRenewal>,
     /// The longest wait of a keepalive that has left `renewing` since the last check for expiry.
     waited_ms: u64,
+    /// While more leases have expired than one revocation takes: a lease of the latest revocation, and the
+    /// horizon by which they have expired.
+    backlog: Option<(LeaseId, u64)>,
     /// The requests that wait for a lease's revocation, or for the clearing of its checkpoint.
     blocked: Vec<Blocked>,
     /// The term of this member's first request since `retry_in_new_term`.
@@ -493,6 +496,7 @@ pub(super) fn leadership_changed(core: &mut Core, group: GroupId, is_leader: boo
     let leads_from = core.replica(group).and_then(|replica| replica.leads_from());
     let state = leases(core, group);
     state.lessor.demote();
+    state.backlog = None;
     state.blocked.clear();
     state.clearing.clear();
     state.timers_start_at = leads_from.filter(|_| is_leader);
@@ -527,6 +531,21 @@ fn leadership(core: &Core, group: GroupId) -> Option<LeaseLeader> {
 /// Proposes revoking the expired leases. The proposal carries this leader's term, and has no effect
 /// if it enters the log in a later term, because a new leader may have renewed them.
 pub(super) fn expire(core: &mut Core, group: GroupId) {
+    expire_until(core, group, None);
+}
+
+/// Proposes the next revocation of a backlog, once the previous one has been applied. Clients' writes get
+/// their turns in between.
+pub(super) fn continue_expiry(core: &mut Core, group: GroupId) {
+    let Some(state) = core.group(group).map(|entry| &entry.extension.leases) else { return };
+    if let Some((_, horizon_ms)) = state.backlog.filter(|(id, _)| !state.lessor.is_ending(*id)) {
+        leases(core, group).backlog = None;
+        expire_until(core, group, Some(horizon_ms));
+    }
+}
+
+/// `horizon_ms` is that of an earlier scan. A new one would use up the allowance for late keepalives.
+fn expire_until(core: &mut Core, group: GroupId, horizon_ms: Option<u64>) {
     let Some(leader) = leadership(core, group) else { return };
     forget_repeated(core, group);
     let last = core.replica(group).expect("every group has a replica").last();
@@ -547,8 +566,11 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
     let mut lessor = std::mem::take(&mut leases(core, group).lessor);
     lessor.release_lost_revocations(leader.applied, last, |seq| core.is_pending(seq));
     let now = core.now_ms();
-    let ids = lessor.expired(leases(core, group).expiry_horizon_ms(now));
-    leases(core, group).lessor = lessor;
+    let state = leases(core, group);
+    let horizon_ms = horizon_ms.unwrap_or_else(|| state.expiry_horizon_ms(now));
+    let ids = lessor.expired(horizon_ms);
+    state.lessor = lessor;
+    state.backlog = ids.get(revokes_max() - 1).map(|id| (*id, horizon_ms));
     if ids.is_empty() {
         return;
     }

@@ -28,6 +28,10 @@ pub const REVOKES_MAX: usize = 500;
 /// Maximum number of leases per lease checkpoint (etcd: 1000 per batch).
 pub const CHECKPOINTS_MAX: usize = 1_000;
 
+pub(super) fn revokes_max() -> usize {
+    buggify::limit("lease-revocations", REVOKES_MAX, 2)
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl_seconds: i64,
@@ -300,9 +304,7 @@ impl Lessor {
     /// their revocation, call `revoking`.
     pub fn expired(&self, now_ms: u64) -> Vec<LeaseId> {
         let due = self.deadlines.range(..=(now_ms, LeaseId(i64::MAX))).map(|&(_, id)| id);
-        due.filter(|id| self.leases[id].revoking.is_none())
-            .take(buggify::limit("lease-revocations", REVOKES_MAX, 2))
-            .collect()
+        due.filter(|id| self.leases[id].revoking.is_none()).take(revokes_max()).collect()
     }
 
     /// Records that the revocation of the leases `ids` has been proposed, in the request with

@@ -3,7 +3,7 @@
 use super::TlsOptions;
 use super::handshake::Secp521r1;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
+use rustls::{NamedGroup, ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 use std::sync::Arc;
 
 /// Suites that Go supports but rustls does not: those without forward secrecy, or with CBC or RC4.
@@ -48,12 +48,26 @@ pub fn versions(options: &TlsOptions) -> Result<Vec<&'static SupportedProtocolVe
     Ok(all.into_iter().filter(|(n, _)| (min..=max).contains(n)).map(|(_, v)| v).collect())
 }
 
+/// Returns the provider for a client that offers these groups for the key exchange. It has only the first of
+/// them that is supported, because the client has sent a key share for that. rustls would choose the
+/// strongest, which takes another round trip and several times as long.
+pub fn for_client(provider: &Arc<CryptoProvider>, offered: &[NamedGroup]) -> Arc<CryptoProvider> {
+    let supported = |name: &NamedGroup| provider.kx_groups.iter().find(|it| it.name() == *name);
+    let Some(first) = offered.iter().find_map(supported) else { return provider.clone() };
+
+    let mut narrowed = CryptoProvider::clone(provider);
+    narrowed.kx_groups = vec![*first];
+    Arc::new(narrowed)
+}
+
 /// Builds the crypto provider with the configured cipher suites. As in Go, the list restricts only
 /// TLS 1.2, and all TLS 1.3 suites stay enabled.
 pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     #[expect(deprecated, reason = "warns of what it lacks: key exchange after quantum computers")]
     let mut provider = ring::default_provider();
     provider.kx_groups.push(&Secp521r1);
+    // As a client, offer the fastest group first, like Go.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
     if options.cipher_suites.is_empty() {
         return Ok(Arc::new(provider));
     }
@@ -117,6 +131,19 @@ mod tests {
             assert!(with(&[name]).expect(name).iter().all(|suite| suite.starts_with("TLS13_")));
         }
         assert!(with(&["NONSENSE"]).unwrap_err().contains("unexpected TLS cipher suite"));
+    }
+
+    #[test]
+    fn a_client_gets_the_first_supported_group_that_it_offers() {
+        use NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1, secp521r1};
+        let provider = provider(&TlsOptions::default()).expect("the defaults");
+        let chosen = |offered: &[NamedGroup]| {
+            Vec::from_iter(for_client(&provider, offered).kx_groups.iter().map(|it| it.name()))
+        };
+
+        let of_go = [X25519MLKEM768, X25519, secp256r1, secp384r1, secp521r1];
+        assert_eq!(chosen(&of_go), [X25519]);
+        assert_eq!(chosen(&[secp384r1, X25519]), [secp384r1]);
     }
 
     #[test]

@@ -50,7 +50,12 @@ fn summary(keyspace: &Keyspace) -> impl PartialEq + std::fmt::Debug + use<> {
 fn write(buckets: &Buckets<'_>, writer: &mut Writer) -> quorate::bbolt::Layout {
     for (name, rows) in buckets {
         for (key, value) in rows {
-            writer.put(key, value.len(), |out| out.extend_from_slice(value));
+            writer
+                .put(key, value.len(), |out| {
+                    out.extend_from_slice(value);
+                    Ok(())
+                })
+                .expect("it cannot fail");
         }
         writer.end_bucket(name);
     }

@@ -7,14 +7,17 @@
 
 use super::redirect::Refusals;
 use crate::api::rpc_table::Counters;
+use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use quorate_etcd_api::grpc::framing::PartialMessage;
+use quorate_kv::types::limits::LONG_READS_MAX;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::{Body, StdError};
@@ -31,6 +34,14 @@ const UNCOUNTED_BYTES: usize = 2 << 10;
 /// Maximum number of a connection's requests in the queue for hashing passwords. The others wait
 /// behind them, so that the connections take turns.
 const HASHING_MAX: usize = 2;
+/// The same for long reads, of which one connection gets a quarter.
+const READING_MAX: usize = LONG_READS_MAX / 4;
+/// A connection's next long read waits while its client has more than this to read, unless the client has
+/// read nothing for `STALL`. It may be waiting for just that response.
+const UNSENT_BYTES_MAX: u64 = BYTE_ALLOWANCES[0] / 2;
+const STALL: Duration = Duration::from_secs(2);
+/// How often a waiting read checks whether its client has read enough. It limits no wait.
+const UNSENT_PAUSE: Duration = Duration::from_millis(2);
 
 fn is_over(thread: u64, limit: u64, connection: u64, [ample, least]: [u64; 2]) -> bool {
     thread > limit && connection > ample || thread / 2 > limit && connection > least
@@ -54,15 +65,24 @@ pub struct ConnectionLoad {
     /// Indexed by `Buffer`.
     bytes: [AtomicU64; 4],
     hashing: Semaphore,
+    /// Created for the first long read, because most connections have none.
+    reading: OnceLock<Arc<Semaphore>>,
+    /// Whether the client had stopped reading when a long read last waited for it.
+    is_stalled: AtomicBool,
     /// `None` for a request that another member has forwarded. Only that one can send its client away.
     refusals: Option<Refusals>,
 }
 
 impl Default for ConnectionLoad {
     fn default() -> ConnectionLoad {
-        let hashing = Semaphore::new(HASHING_MAX);
-        let refusals = Some(Refusals::default());
-        ConnectionLoad { requests: 0.into(), bytes: Default::default(), hashing, refusals }
+        ConnectionLoad {
+            requests: 0.into(),
+            bytes: Default::default(),
+            hashing: Semaphore::new(HASHING_MAX),
+            reading: OnceLock::new(),
+            is_stalled: false.into(),
+            refusals: Some(Refusals::default()),
+        }
     }
 }
 
@@ -203,6 +223,29 @@ impl InFlight {
     /// Waits until the connection may queue another password for hashing.
     pub(crate) async fn hashing_turn(&self) -> Option<SemaphorePermit<'_>> {
         self.charge().load.hashing.acquire().await.ok()
+    }
+
+    /// Waits until the connection may begin another long read. A burst is thus answered as fast as its
+    /// client reads, instead of piling up until it is refused.
+    pub(crate) async fn reading_turn(&self, node: &NodeHandle) -> Option<OwnedSemaphorePermit> {
+        let load = &self.charge().load;
+        let turns = load.reading.get_or_init(|| Semaphore::new(READING_MAX).into());
+        let turn = turns.clone().acquire_owned().await.ok();
+
+        let (mut before, mut changed_at) = (0, node.now());
+        while let unsent @ UNSENT_BYTES_MAX.. = load.bytes[Buffer::Unsent as usize].load(Relaxed) {
+            if std::mem::replace(&mut before, unsent) != unsent {
+                changed_at = node.now();
+            }
+            if load.is_stalled.load(Relaxed) || node.now() - changed_at > STALL {
+                load.is_stalled.store(true, Relaxed);
+                return turn;
+            }
+            node.sleep_until(node.now() + UNSENT_PAUSE).await;
+        }
+
+        load.is_stalled.store(false, Relaxed);
+        turn
     }
 }
 

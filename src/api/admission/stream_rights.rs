@@ -3,7 +3,7 @@
 //! The right is checked again after each change of users or roles: at once, and in any case before a
 //! message that was produced after the change. The token itself is not, so its expiry ends no stream.
 
-use crate::api::responses::step_stream::unfold;
+use crate::api::step_stream::unfold;
 use crate::member::NodeHandle;
 use crate::member::logins::{AuthFollower, Login};
 use futures_util::StreamExt as _;

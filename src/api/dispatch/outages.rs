@@ -14,7 +14,7 @@ use crate::api::admission::redirect::{
 };
 use crate::api::admission::require_leader::{has_given_up_on_leader, is_go_client, needs_leader};
 use crate::api::errors::{is_catching_up, is_no_leader, is_timeout};
-use crate::api::relay_channels::is_withheld;
+use crate::api::relay_channels::{Tracker, is_withheld};
 use crate::api::routing::detour::Detour;
 use crate::api::routing::forwarding::{self, Hop};
 use crate::api::rpc_table::{Kind, Rpc};
@@ -239,8 +239,9 @@ impl Services {
         let copy = peeked.body();
         let is_kept = copy.is_some();
 
-        let mut forwarded =
-            detour.request(copy.unwrap_or_else(|| std::mem::take(request.body_mut())));
+        let tracker = Tracker::default();
+        let body = copy.unwrap_or_else(|| std::mem::take(request.body_mut()));
+        let mut forwarded = detour.request(tracker.track(body));
         for name in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout", "traceparent"] {
             if let Some(value) = request.headers().get(name) {
                 forwarded.headers_mut().insert(name, value.clone());
@@ -254,10 +255,18 @@ impl Services {
                 && forwarding::applied_index(response).is_some_and(|it| it < relayed)
         };
 
+        // A write can come back too, as long as it still waits for its tunnel to open.
+        let is_given_up = async {
+            detour.until_failed(host).await;
+            if !peeked.is_repeatable() && !tracker.withhold() {
+                std::future::pending().await
+            }
+        };
+
         let call = detour.channel(host, None).call(forwarded);
         let outcome = biased_select! {
             outcome = call => outcome,
-            () = detour.until_failed(host), if is_kept && peeked.is_repeatable() => return Ok(None),
+            () = is_given_up, if is_kept => return Ok(None),
         };
 
         match outcome {

@@ -114,7 +114,8 @@ impl Front {
         }
 
         let cluster = node.cluster_state();
-        let group = cluster.catalogue.find(name).filter(|_| hop == Hop::ToHost);
+        let listed = cluster.catalogue.find(name);
+        let group = listed.filter(|_| hop == Hop::ToHost);
         let rpc = movable_rpc(&request, via);
         let mut request =
             request.map(|body| Body::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
@@ -122,10 +123,12 @@ impl Front {
         // A relay moves the stream from host to host, for which they all must know its protocol.
         let watch =
             rpc.filter(|rpc| rpc.method() == "Watch" && cluster.version >= ClusterVersion::V6);
-        let is_relayed = watch.is_some() && group.is_some();
-        if let Some((rpc, group)) = watch.zip(group) {
+        let watch = watch.zip(listed);
+        if let Some((rpc, group)) = watch {
             self.prepare_relay(rpc, (group, name), &mut request, via, &in_flight);
-        } else {
+        }
+        let is_relayed = watch.is_some() && group.is_some();
+        if !is_relayed {
             forwarding::write_origin_headers(request.headers_mut(), name, via);
             forwarding::write_hop(request.headers_mut(), hop);
         }
@@ -136,8 +139,8 @@ impl Front {
         let ending = either(self.end_of_forwarded_call(request.uri().path(), is_rpc), leaving);
         let timeout = headers::timeout(request.headers());
         let expiry = timeout.map(|timeout| node.sleep_until(node.now() + timeout));
-        let deadline = Deadline::of(request.headers(), self).filter(|_| is_relayed);
-        let held = is_relayed.then(|| in_flight.clone());
+        let deadline = Deadline::of(request.headers(), self).filter(|_| watch.is_some());
+        let held = watch.map(|_| in_flight.clone());
 
         let front = self.clone();
         let response = async move {
@@ -151,6 +154,15 @@ impl Front {
             if is_relayed {
                 return relay::serve(request, front.message_bytes_max()).await;
             }
+            // Without a relay, the stream would never come back once this member has recovered.
+            if watch.is_some() {
+                request = match relay::serve_if_confirmed(request, front.message_bytes_max()).await
+                {
+                    ControlFlow::Break(response) => return response,
+                    ControlFlow::Continue(request) => request,
+                };
+            }
+
             let channel = front.0.setup.relay.to(front.node(), host);
             forwarding::forward(channel, request, is_rpc, in_flight).await
         };

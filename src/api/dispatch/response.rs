@@ -212,7 +212,7 @@ impl CountedBody {
         {
             return Some(node.sleep_until(now + UNSENT_PAUSE));
         }
-        // A service's own yield does not suffice: tonic then flushes a frame, and is polled again.
+        // A service's own yield does not suffice: the body then yields a frame, and is polled again.
         let is_over = now - *self.busy_since.get_or_insert(now) >= TIME_SLICE;
         is_over.then(|| Box::pin(yield_now()) as _)
     }

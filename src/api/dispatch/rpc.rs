@@ -276,9 +276,12 @@ impl Services {
             request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
         }
 
-        // These RPCs hash a password, for which they wait for their connection's turn.
+        // These RPCs wait for their connection's turn, to hash a password or for a long read.
         let hashes_password = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
-        if hashes_password && let Some(in_flight) = &in_flight {
+        let reads_ranges = matches!(method, "Range" | "RangeStream" | "DeleteRange" | "Txn");
+        if (hashes_password || reads_ranges)
+            && let Some(in_flight) = &in_flight
+        {
             request.extensions_mut().insert(in_flight.clone());
         }
 

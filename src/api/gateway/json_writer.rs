@@ -19,6 +19,7 @@ pub struct Writer {
     text: Vec<u8>,
     /// Bytes that are still to come of the `bytes` field that is being written.
     value_left: Option<usize>,
+    has_bare_numbers: bool,
 }
 
 struct Open {
@@ -46,7 +47,13 @@ impl Writer {
             open: vec![Open { kind, left: length, list: None, is_empty: true }],
             text,
             value_left: None,
+            has_bare_numbers: false,
         }
+    }
+
+    /// Writes 64-bit integers and enums as numbers, like Go's JSON encoder.
+    pub fn with_bare_numbers(self) -> Writer {
+        Writer { has_bare_numbers: true, ..self }
     }
 
     pub fn is_finished(&self) -> bool {
@@ -59,11 +66,15 @@ impl Writer {
 
     /// Converts as much of `bytes` as possible, and removes the converted bytes from it.
     pub fn write(&mut self, bytes: &mut BytesMut) -> Result<(), Status> {
+        self.text.reserve(bytes.len() + bytes.len() / 2);
         while let Some(top) = self.open.last_mut() {
             if let Some(left) = self.value_left {
                 // Base64 encodes three bytes at a time.
                 let len = if bytes.len() >= left { left } else { bytes.len() / 3 * 3 };
-                self.text.extend_from_slice(BASE64_STANDARD.encode(&bytes[..len]).as_bytes());
+                let start = self.text.len();
+                self.text.resize(start + len.div_ceil(3) * 4, 0);
+                let encoded = BASE64_STANDARD.encode_slice(&bytes[..len], &mut self.text[start..]);
+                encoded.expect("there is room for it");
                 bytes.advance(len);
                 self.value_left = (len < left).then_some(left - len);
                 if len < left {
@@ -109,7 +120,7 @@ impl Writer {
             // Fields that the descriptors do not know are skipped.
             if let Some(field) = field {
                 top.name(number, field.name(), field.is_list(), &mut self.text);
-                put(&field.kind(), value, &mut self.text)?;
+                put(&field.kind(), value, self.has_bare_numbers, &mut self.text)?;
             }
             top.left = top.left.checked_sub(len).ok_or_else(malformed)?;
             bytes.advance(len);
@@ -138,9 +149,18 @@ impl Open {
     }
 }
 
-fn put(kind: &Kind, value: Value<'_>, text: &mut Vec<u8>) -> Result<(), Status> {
+fn put(
+    kind: &Kind,
+    value: Value<'_>,
+    has_bare_numbers: bool,
+    text: &mut Vec<u8>,
+) -> Result<(), Status> {
     // Writing to a `Vec` cannot fail.
     let _ = match (kind, value) {
+        (Kind::Uint64, Value::Number(n)) if has_bare_numbers => write!(text, "{n}"),
+        (Kind::Int64 | Kind::Enum(_), Value::Number(n)) if has_bare_numbers => {
+            write!(text, "{}", n as i64)
+        }
         (Kind::Int64, Value::Number(n)) => write!(text, "\"{}\"", n as i64),
         (Kind::Uint64, Value::Number(n)) => write!(text, "\"{n}\""),
         (Kind::Int32, Value::Number(n)) => write!(text, "{}", n as i32),

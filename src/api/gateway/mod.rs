@@ -38,6 +38,7 @@ use crate::member::NodeHandle;
 use bytes::Bytes;
 use http_body::Frame;
 use http_body_util::Full;
+pub use json_writer::Writer as JsonWriter;
 use request::Requests;
 pub(crate) use response::error_line;
 use routes::Route;

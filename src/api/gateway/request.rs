@@ -5,7 +5,7 @@
 //! incomplete object is limited.
 
 use super::{StreamBody, json};
-use crate::api::responses::step_stream::unfold;
+use crate::api::step_stream::unfold;
 use crate::member::NodeHandle;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;

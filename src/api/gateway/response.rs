@@ -3,7 +3,7 @@
 use super::json_writer::Writer;
 use super::{METADATA_PREFIX, StreamBody, json};
 use crate::api::responses::large_response::EarlyCheck;
-use crate::api::responses::step_stream::unfold;
+use crate::api::step_stream::unfold;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::Full;
 use prost_reflect::MessageDescriptor;
@@ -228,6 +228,11 @@ impl Messages {
 
     /// Waits for more bytes or for the final status.
     async fn read(&mut self) {
+        // An idle stream would otherwise keep the memory of its largest message.
+        if self.buffer.is_empty() {
+            self.buffer = BytesMut::new();
+        }
+
         let body = &mut self.body;
         match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
             Some(Ok(frame)) => match frame.into_data() {

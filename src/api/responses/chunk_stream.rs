@@ -3,7 +3,7 @@
 //! The state that produces the next chunk is subject to timeouts (`member::long_reads`). If the
 //! client stalls for too long, the state is dropped and the client gets an error.
 
-use super::step_stream::unfold;
+use crate::api::step_stream::unfold;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{HeldResponse, ResponseTimeouts};
 use std::future::Future;

@@ -264,7 +264,8 @@ impl Remaining {
             let mut read = Some(read);
             let checked = node.run_in_slices(move || {
                 let totals = read.as_mut()?.advance(&mut slice_steps(), &mut |found| {
-                    Ok(1 + found.key_value()?.value.len() / STEP_BYTES)
+                    found.check_value()?;
+                    Ok(1 + found.fields()?.value_len / STEP_BYTES)
                 });
                 totals.map(|totals| read.take_if(|_| totals.is_some())).transpose()
             });
@@ -320,11 +321,12 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
             remaining.permit = Some(node.acquire_read_permit().await?);
         }
         let read = read.resume(&node)?;
-        let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
+        let (mut read, mut out) =
+            (Some(read), Vec::with_capacity(len.min(CHUNK_BYTES + CHUNK_BYTES / 8)));
         let chunk_bytes = buggify::limit("long-reads", CHUNK_BYTES, 256);
         let encoded = node.run_in_slices(move || {
             let totals = read.as_mut()?.advance(&mut slice_steps(), &mut |found| {
-                put_entry(tag, &found.key_value()?, &mut out);
+                put_entry(tag, found, &mut out)?;
                 Ok(if out.len() < chunk_bytes { 1 } else { usize::MAX })
             });
             match totals {
@@ -332,7 +334,7 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
                 Ok(None) if out.len() < chunk_bytes => None,
                 Ok(totals) => {
                     let read = read.take().filter(|_| totals.is_none());
-                    Some(Ok((std::mem::take(&mut out).freeze(), read)))
+                    Some(Ok((Bytes::from(std::mem::take(&mut out)), read)))
                 }
             }
         });

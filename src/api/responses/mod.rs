@@ -3,4 +3,3 @@
 pub(crate) mod chunk_stream;
 pub(crate) mod large_response;
 pub(crate) mod range_reads;
-pub mod step_stream;

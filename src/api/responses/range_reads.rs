@@ -7,6 +7,7 @@
 //! mostly without loading values, and once to encode it as the client reads (`large_response`).
 //! Both scans see the same state.
 
+use crate::api::admission::in_flight_limits::InFlight;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, slice_steps};
 use quorate_etcd_api::encoding::entry_len;
@@ -65,37 +66,45 @@ pub enum Ranges {
     Streamed(Vec<Measured>, ReadPermit),
 }
 
-fn collect(
-    read: &mut RangeRead,
-    steps: &mut usize,
-    kvs: &mut Vec<KeyValue>,
-) -> Result<Option<Totals>, StorageError> {
-    read.advance(steps, &mut |found| {
-        let kv = found.key_value()?;
-        let cost = 1 + kv.value.len() / STEP_BYTES;
-        kvs.push(kv);
-        Ok(cost)
-    })
-}
-
 fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
     RangeReply { kvs, more: totals.more, count: totals.count }
 }
 
-/// Reads all ranges within one time slice, or returns `None` if that is not enough.
+/// Reads all ranges within one time slice, or returns `None` if that is not enough. It finds that out
+/// before it reads a value.
 fn read_short(reads: &mut [RangeRead]) -> Result<Option<Vec<RangeReply>>, StorageError> {
     let (mut steps, mut replies) = (slice_steps(), Vec::with_capacity(reads.len()));
+
     for read in reads {
-        let mut kvs = Vec::new();
-        let Some(totals) = collect(read, &mut steps, &mut kvs)? else { return Ok(None) };
-        replies.push(reply(kvs, totals));
+        let mut entries = Vec::new();
+        let totals = read.advance(&mut steps, &mut |found| {
+            entries.push(found.keep()?);
+            Ok(1 + found.fields()?.value_len / STEP_BYTES)
+        })?;
+        let Some(totals) = totals else { return Ok(None) };
+        replies.push(reply(read.load(entries)?, totals));
     }
     Ok(Some(replies))
 }
 
+/// Waits for the permit for a long read, behind the earlier ones on the client's connection.
+pub(crate) async fn permit(
+    node: &NodeHandle,
+    client: Option<&InFlight>,
+) -> Result<ReadPermit, ApiError> {
+    match client {
+        Some(client) => node.acquire_read_permit_after(client.reading_turn(node)).await,
+        None => node.acquire_read_permit().await,
+    }
+}
+
 /// Reads the ranges of one request, moving to the long-read worker if they take too long.
-pub async fn ranges(node: &NodeHandle, reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
-    read_ranges(node, reads, Output::MayStream).await
+pub async fn ranges(
+    node: &NodeHandle,
+    client: Option<&InFlight>,
+    reads: Vec<RangeRead>,
+) -> Result<Ranges, ApiError> {
+    read_ranges(node, client, reads, Output::MayStream).await
 }
 
 /// What happens to a large result.
@@ -107,6 +116,7 @@ enum Output {
 
 async fn read_ranges(
     node: &NodeHandle,
+    client: Option<&InFlight>,
     mut reads: Vec<RangeRead>,
     output: Output,
 ) -> Result<Ranges, ApiError> {
@@ -130,7 +140,7 @@ async fn read_ranges(
 
     // Many reads may wait for a permit, so drop the values that this one has loaded.
     let reads = reads.into_iter().map(|read| read.restarted()).collect();
-    let permit = node.acquire_read_permit().await?;
+    let permit = Box::pin(permit(node, client)).await?;
     let mut measuring = Some(Measuring::new(reads, permit));
     let measured =
         node.run_in_slices(move || Measuring::advance(&mut measuring).transpose()).await?;
@@ -152,6 +162,7 @@ async fn read_ranges(
 /// and the reads for those ranges.
 pub async fn txn(
     node: &NodeHandle,
+    client: Option<&InFlight>,
     mut txn: TxnRead,
 ) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
     let failed = |error| node.read_failed(error);
@@ -169,7 +180,7 @@ pub async fn txn(
     if let Some(read) = short.map_err(failed)? {
         return Ok(read);
     }
-    let _place = node.acquire_read_permit().await?;
+    let _place = Box::pin(permit(node, client)).await?;
     node.run_in_slices(move || txn.advance(slice_steps()).transpose()).await?.map_err(failed)
 }
 
@@ -178,7 +189,7 @@ pub async fn small_ranges(
     node: &NodeHandle,
     reads: Vec<RangeRead>,
 ) -> Result<Vec<RangeReply>, ApiError> {
-    match read_ranges(node, reads, Output::Buffered).await? {
+    match read_ranges(node, None, reads, Output::Buffered).await? {
         Ranges::Buffered(replies) => Ok(replies),
         Ranges::Streamed(..) => unreachable!("a buffered result was requested"),
     }
@@ -211,22 +222,26 @@ impl Measuring {
         slot: &mut Option<Measuring>,
     ) -> Result<Option<(Vec<Measured>, ReadPermit)>, ReadError> {
         let Some(this) = slot else { return Ok(None) };
-        let next = || this.remaining.next().map(|read| (read, 0));
-        let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
-            return Ok(slot.take().map(|this| (this.done, this.permit)));
-        };
-        let totals = read.advance(&mut slice_steps(), &mut |found| {
-            let (kv, value_len) = found.without_value()?;
-            bytes += entry_len(&kv, value_len);
-            Ok(1)
-        })?;
-        this.permit.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
-        match totals {
-            None => this.current = Some((read, bytes)),
-            Some(totals) => {
-                this.sorted_bytes += read.held_bytes();
-                read.rewind();
-                this.done.push(Measured { read, totals, bytes });
+        let mut steps = slice_steps();
+
+        while steps > 0 {
+            let next = || this.remaining.next().map(|read| (read, 0));
+            let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
+                return Ok(slot.take().map(|this| (this.done, this.permit)));
+            };
+            let totals = read.advance(&mut steps, &mut |found| {
+                bytes += entry_len(&found.fields()?);
+                Ok(0)
+            })?;
+            this.permit.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
+
+            match totals {
+                None => this.current = Some((read, bytes)),
+                Some(totals) => {
+                    this.sorted_bytes += read.held_bytes();
+                    read.rewind();
+                    this.done.push(Measured { read, totals, bytes });
+                }
             }
         }
         Ok(None)
@@ -242,13 +257,24 @@ struct Collecting {
 
 impl Collecting {
     fn advance(&mut self) -> Result<Option<Vec<RangeReply>>, StorageError> {
-        let next = || self.remaining.next().map(|range| (range.read, Vec::new()));
-        let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
-            return Ok(Some(std::mem::take(&mut self.replies)));
-        };
-        match collect(&mut read, &mut slice_steps(), &mut kvs)? {
-            None => self.current = Some((read, kvs)),
-            Some(totals) => self.replies.push(reply(kvs, totals)),
+        let mut steps = slice_steps();
+
+        while steps > 0 {
+            let next = || self.remaining.next().map(|range| (range.read, Vec::new()));
+            let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
+                return Ok(Some(std::mem::take(&mut self.replies)));
+            };
+            let totals = read.advance(&mut steps, &mut |found| {
+                let kv = found.key_value()?;
+                let cost = 1 + kv.value.len() / STEP_BYTES;
+                kvs.push(kv);
+                Ok(cost)
+            })?;
+
+            match totals {
+                None => self.current = Some((read, kvs)),
+                Some(totals) => self.replies.push(reply(kvs, totals)),
+            }
         }
         Ok(None)
     }

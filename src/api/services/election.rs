@@ -7,7 +7,7 @@ use super::common::header;
 use super::contender::{self, Claim};
 use super::lock_recipe::{NOT_LEADER, RangeWatch, Recipe, prefix_range};
 use crate::api::admission::authentication::caller_of;
-use crate::api::responses::step_stream::unfold;
+use crate::api::step_stream::unfold;
 use bytes::Bytes;
 use movable::MovableObserver;
 use quorate_etcd_api::convert::key_value_to_proto;

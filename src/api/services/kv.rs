@@ -5,6 +5,7 @@ pub(crate) mod range_stream;
 use super::access::{KeyspaceAccess, Read};
 use super::common::{header, unexpected};
 use crate::api::admission::authentication::{caller_of, confirm};
+use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::errors::{after_write, in_keyspace, not_for_learners};
 use crate::api::health_checks::check_probe;
@@ -47,6 +48,11 @@ impl KvService {
     }
 }
 
+/// Returns what ties a request to its connection, whose long reads take turns.
+fn client_of<T>(request: &mut Request<T>) -> Option<InFlight> {
+    request.extensions_mut().remove()
+}
+
 /// Returns whether a read-only transaction may skip the read barrier, which requires every range in
 /// it to be serializable.
 fn may_be_stale(txn: &TxnRequest) -> bool {
@@ -72,8 +78,9 @@ impl Drop for Timed<'_> {
 impl Kv for KvService {
     async fn range(
         &self,
-        request: Request<pb::RangeRequest>,
+        mut request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
+        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         if self.node.is_restricted_learner() && !request.get_ref().serializable {
             let version = request.metadata().get("client-api-version");
@@ -88,7 +95,7 @@ impl Kv for KvService {
         view.auth().check_read(caller.as_ref(), &request)?;
 
         let header = Some(header(&self.node, view.revision()));
-        match range_reads::ranges(&self.node, vec![view.read(request)?]).await? {
+        match range_reads::ranges(&self.node, client.as_ref(), vec![view.read(request)?]).await? {
             Ranges::Buffered(replies) => {
                 let reply = replies.into_iter().next().expect("an answer for each range");
                 Ok(Response::new(convert::range_reply_to_proto(header, reply)))
@@ -102,8 +109,9 @@ impl Kv for KvService {
 
     async fn range_stream(
         &self,
-        request: Request<pb::RangeRequest>,
+        mut request: Request<pb::RangeRequest>,
     ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
+        let client = client_of(&mut request);
         let login = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
         let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
@@ -111,7 +119,7 @@ impl Kv for KvService {
 
         let right = StreamRight::new(&self.node, login, Right::Read(request.range.clone()));
         let read = view.read(request)?;
-        Ok(Response::new(right.guard(range_stream::stream(&self.node, read))))
+        Ok(Response::new(right.guard(range_stream::stream(&self.node, client, read))))
     }
 
     async fn put(
@@ -127,14 +135,15 @@ impl Kv for KvService {
 
     async fn delete_range(
         &self,
-        request: Request<pb::DeleteRangeRequest>,
+        mut request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         let delete = convert::delete_from_proto(request.into_inner())?;
         let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
         let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
 
-        match range_reads::ranges(&self.node, late).await.map_err(after_write)? {
+        match range_reads::ranges(&self.node, client.as_ref(), late).await.map_err(after_write)? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::delete_reply_to_proto(Some(header), reply))
@@ -148,8 +157,9 @@ impl Kv for KvService {
 
     async fn txn(
         &self,
-        request: Request<pb::TxnRequest>,
+        mut request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
+        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         let ops_max = self.node.limits().txn_ops_max;
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
@@ -161,7 +171,8 @@ impl Kv for KvService {
             view.permits_txn(caller.as_ref(), &txn)
                 .map_err(|error| self.node.read_failed(error))?;
             let header = header(&self.node, view.revision());
-            let (reply, late) = range_reads::txn(&self.node, view.read_txn(txn)).await?;
+            let (reply, late) =
+                range_reads::txn(&self.node, client.as_ref(), view.read_txn(txn)).await?;
             (header, reply, late)
         } else {
             let (header, reply, late) = self.write(caller, Command::Txn(txn)).await?;
@@ -170,7 +181,7 @@ impl Kv for KvService {
         };
 
         let to_status = if is_read_only { Status::from } else { after_write };
-        match range_reads::ranges(&self.node, late).await.map_err(to_status)? {
+        match range_reads::ranges(&self.node, client.as_ref(), late).await.map_err(to_status)? {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::txn_reply_to_proto(header, reply))

@@ -14,7 +14,12 @@ type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 fn fill(writer: &mut Writer, buckets: &BTreeMap<Vec<u8>, Bucket>) -> Layout {
     for (name, entries) in buckets.iter().rev() {
         for (key, value) in entries {
-            writer.put(key, value.len(), |out| out.extend(value));
+            writer
+                .put(key, value.len(), |out| {
+                    out.extend(value);
+                    Ok(())
+                })
+                .unwrap();
         }
         writer.end_bucket(name);
     }
@@ -66,10 +71,20 @@ fn trees_of_every_height_come_back() {
         assert!(read(&bytes).expect("a sound file") == buckets, "{count} entries of {value}");
         // Check that every branch page has at least two children. Otherwise bbolt would panic when
         // it deletes a key below that page.
-        for page in bytes.chunks(PAGE_BYTES) {
+        let mut pages = bytes.chunks(PAGE_BYTES);
+        while let Some(page) = pages.next() {
             let header = PageHeader::decode(page.first_chunk().expect("a page"));
+            pages.by_ref().take(header.overflow as usize).for_each(drop);
             assert!(header.flags != BRANCH || header.count >= 2, "{header:?}");
         }
+    }
+}
+
+#[test]
+fn little_of_a_file_is_padding() {
+    for value in [2_100, 5_000] {
+        let bytes = written(&BTreeMap::from([(b"key".to_vec(), numbered(500, value))]));
+        assert!(bytes.len() < 500 * value * 9 / 8, "{} bytes for values of {value}", bytes.len());
     }
 }
 

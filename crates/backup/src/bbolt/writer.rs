@@ -15,9 +15,12 @@ use super::page::{
     PAGE_HEADER_BYTES, PageHeader,
 };
 use bytes::{BufMut, Bytes};
+use quorate_kv::types::StorageError;
 
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_PAGE: u64 = 3;
+/// At most this fraction of a leaf is padding, except in a bucket's last one.
+const PADDING_DIVISOR: usize = 16;
 
 /// The root page and page count of a file, which its meta pages must contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +80,14 @@ impl Open {
         PAGE_HEADER_BYTES + (self.elements.len() + 1) * ELEMENT_BYTES + self.data_bytes + more
     }
 
+    /// Returns whether a leaf should end rather than take another page for `more` bytes. It goes on until
+    /// little of it is unused, because with one value of 5 kB in each, a third of the file would be padding.
+    fn ends_before(&self, more: usize) -> bool {
+        let used = self.bytes_with(0) - ELEMENT_BYTES;
+        let size = used.next_multiple_of(PAGE_BYTES);
+        self.bytes_with(more) > size && size - used <= size / PADDING_DIVISOR
+    }
+
     /// Empties the page but keeps its allocations.
     fn clear(&mut self) {
         self.elements.clear();
@@ -128,21 +139,25 @@ impl Writer {
     }
 
     /// Appends an entry to the current bucket. `put_value` must append exactly `value_bytes` bytes,
-    /// and is not called while measuring.
-    pub fn put(&mut self, key: &[u8], value_bytes: usize, put_value: impl FnOnce(&mut Vec<u8>)) {
-        self.put_flagged(key, value_bytes, put_value, 0);
-    }
-
-    fn put_flagged(
+    /// and is not called while measuring. If it fails, the writer is of no further use.
+    pub fn put(
         &mut self,
         key: &[u8],
         value_bytes: usize,
-        put_value: impl FnOnce(&mut Vec<u8>),
-        flags: u32,
-    ) {
+        put_value: impl FnOnce(&mut Vec<u8>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        if let Some(data) = self.begin_entry(key, value_bytes, 0) {
+            let end = data.len() + value_bytes;
+            put_value(data)?;
+            assert!(data.len() == end, "put_value did not append value_bytes bytes");
+        }
+        Ok(())
+    }
+
+    /// Appends an entry without its value. Returns the buffer for the value, or `None` while measuring.
+    fn begin_entry(&mut self, key: &[u8], value_bytes: usize, flags: u32) -> Option<&mut Vec<u8>> {
         let leaf = &self.levels[0];
-        let is_full = leaf.bytes_with(key.len() + value_bytes) > PAGE_BYTES;
-        if is_full && !leaf.elements.is_empty() {
+        if leaf.ends_before(key.len() + value_bytes) {
             let (first, id) = self.close(0);
             self.add_child(1, first, id);
         }
@@ -153,12 +168,6 @@ impl Writer {
             leaf.data.extend_from_slice(key);
         }
         let key_bytes = key.len();
-        if is_written {
-            put_value(&mut leaf.data);
-            let end = leaf.data_bytes + key_bytes + value_bytes;
-            assert!(leaf.data.len() == end, "put_value did not append value_bytes bytes");
-        }
-
         leaf.elements.push(Element {
             flags,
             at: leaf.data_bytes,
@@ -167,6 +176,7 @@ impl Writer {
             child: 0,
         });
         leaf.data_bytes += key_bytes + value_bytes;
+        is_written.then_some(&mut leaf.data)
     }
 
     fn add_child(&mut self, level: usize, key: Vec<u8>, child: u64) {
@@ -281,7 +291,9 @@ impl Writer {
         for (name, root) in buckets {
             let mut bucket = [0; BUCKET_BYTES];
             bucket[..8].copy_from_slice(&root.to_le_bytes());
-            self.put_flagged(&name, BUCKET_BYTES, |out| out.extend(bucket), IS_BUCKET);
+            if let Some(data) = self.begin_entry(&name, BUCKET_BYTES, IS_BUCKET) {
+                data.extend(bucket);
+            }
         }
 
         let root = self.close_tree();

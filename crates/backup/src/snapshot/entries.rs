@@ -50,11 +50,12 @@ impl Value {
     }
 
     /// Appends the encoded value to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
+    pub fn put(&self, out: &mut Vec<u8>) -> Result<(), StorageError> {
         match self {
             Value::Row(bytes) => out.extend_from_slice(bytes),
-            Value::Version(version) => version.put(out),
+            Value::Version(version) => version.put(out)?,
         }
+        Ok(())
     }
 }
 

@@ -59,9 +59,9 @@ impl Status {
             status.bucket(name.as_bytes());
             while let Next::Entry(value) = entries.next(&mut key)? {
                 row.clear();
-                value.put(&mut row);
+                value.put(&mut row)?;
                 status.entry(name.as_bytes(), &key, &row);
-                writer.put(&key, row.len(), |_| {});
+                writer.put(&key, row.len(), |_| Ok(()))?;
             }
             writer.end_bucket(entries.end_bucket().as_bytes());
         }

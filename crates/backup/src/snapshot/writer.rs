@@ -104,7 +104,7 @@ impl SnapshotWriter {
 
             match self.entries.next(&mut self.key)? {
                 Next::Entry(value) => {
-                    self.writer.put(&self.key, value.size(), |out| value.put(out));
+                    self.writer.put(&self.key, value.size(), |out| value.put(out))?;
                 }
                 Next::BucketEnd => self.writer.end_bucket(self.entries.end_bucket().as_bytes()),
                 Next::End => self.end_pass(),

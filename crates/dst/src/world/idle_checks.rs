@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 /// The idle checks cover only the members that take a checkpoint after at most this many
 /// milliseconds of idleness.
 const IDLE_MS_MAX: u64 = 1_000;
+/// After a trickle of writes, the store file may be this many idle periods behind (docs/recovery/store-file.md).
+const FILE_AGES_MAX: u64 = 5;
 
 impl<A: Application> World<A> {
     pub fn check_idle_cluster(&mut self) -> Checked {
@@ -80,6 +82,12 @@ impl<A: Application> World<A> {
         for _ in 0..2 {
             self.reset_all_connections()?;
             self.run_until(self.now_us + (idle_us / 2).max(self.plan.election_us()))?;
+        }
+        let is_behind = |m: &usize| {
+            self.slots[*m].live.as_ref().is_some_and(|live| live.applier().unsaved_entries() > 0)
+        };
+        if let Some(ms) = longest_ms.filter(|_| members.iter().any(is_behind)) {
+            self.run_until(self.now_us + (FILE_AGES_MAX - 1) * ms * MS)?;
         }
         let mut pending = None;
         let waited = self.wait(None, &mut |world, progress| {

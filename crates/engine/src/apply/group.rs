@@ -113,9 +113,7 @@ pub fn flushed_trees<M: StateMachine>(
 }
 
 /// Makes a state machine's trees adopt the pages that the checkpoint `done` has written: in-memory
-/// tree nodes are replaced with references to those pages, so that their memory can be freed. Then
-/// runs `ApplyHooks::on_checkpoint`.
+/// tree nodes are replaced with references to those pages, so that their memory can be freed.
 pub fn adopt_checkpoint<M: StateMachine>(machine: &mut M, done: &CheckpointDone) {
     machine.trees().into_iter().for_each(|tree| tree.adopt(done));
-    M::Extension::on_checkpoint(machine);
 }

@@ -86,10 +86,7 @@ impl<M: StateMachine> Loan<M> {
     /// Moves some of the group's pages towards the start of the store file. Returns where to continue, or `None`
     /// after the last tree.
     pub fn relocate(&mut self, step: &Relocation) -> Result<Option<Position>, StorageError> {
-        // The views that the machine has cached would keep the pages at the old locations in use.
         let machine = &mut self.state.machine;
-        M::Extension::release_views(machine);
-
         let (at, ref key) = step.from;
         let Some(tree) = machine.trees().into_iter().nth(at) else { return Ok(None) };
         let next = tree.relocate(step.offset, key, step.pages)?;

@@ -15,11 +15,12 @@ use quorate_tls::{
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use rustls::{ClientConfig, NamedGroup, ServerConfig, SupportedProtocolVersion};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 /// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and
 /// reloads the certificate files when they change.
@@ -112,14 +113,7 @@ impl TlsContext {
     ) -> Option<AcceptedConnection> {
         let active = self.files.current();
         let verifier = Verifier::new(active.rules.clone(), "");
-        let config = match self.server_config(&active, verifier.clone()) {
-            Ok(config) => TlsAcceptor::from(Arc::new(config)),
-            Err(error) => {
-                self.reject(from, &CertificateSummary::default(), &error);
-                return None;
-            }
-        };
-        let stream = match config.accept(socket).into_fallible().await {
+        let stream = match self.handshake(socket, &active, &verifier).await {
             Ok(stream) => stream,
             Err((error, socket)) => {
                 match verifier.refused() {
@@ -134,7 +128,7 @@ impl TlsContext {
                         &describe_handshake_error(error),
                     ),
                 }
-                linger(socket).await;
+                linger(socket?).await;
                 return None;
             }
         };
@@ -180,6 +174,25 @@ impl TlsContext {
         Some(AcceptedConnection { stream, common_name, server_name })
     }
 
+    /// Answers the client's first message with a configuration that suits it. An error comes with the socket.
+    async fn handshake(
+        &self,
+        socket: Peekable<Socket>,
+        active: &ActiveConfig,
+        verifier: &Arc<Verifier>,
+    ) -> Result<TlsStream<Peekable<Socket>>, (io::Error, Option<Peekable<Socket>>)> {
+        let mut hello = LazyConfigAcceptor::new(Default::default(), socket);
+        let begun = (&mut hello).await.map_err(|error| (error, hello.take_io()))?;
+
+        let offered = begun.client_hello().named_groups().unwrap_or_default().to_vec();
+        let config = match self.server_config(active, verifier.clone(), &offered) {
+            Ok(config) => Arc::new(config),
+            Err(why) => return Err((io::Error::other(why), Some(begun.io))),
+        };
+        let finished = begun.into_stream(config).into_fallible().await;
+        finished.map_err(|(error, socket)| (error, Some(socket)))
+    }
+
     /// Makes `stream` fail once the other end's certificate is no longer accepted.
     fn keep_checking(&self, stream: &mut Secure, usage: Usage, remote: String) -> io::Result<()> {
         let chain = stream.session.get_ref().1.peer_certificates().unwrap_or_default();
@@ -191,10 +204,12 @@ impl TlsContext {
         &self,
         active: &ActiveConfig,
         verifier: Arc<Verifier>,
+        offered: &[NamedGroup],
     ) -> Result<ServerConfig, String> {
         let pair = active.rules.material().server.clone();
         let pair = pair.ok_or("tls: this port has no certificate")?;
-        let mut config = ServerConfig::builder_with_provider(self.provider.clone())
+        let provider = suites::for_client(&self.provider, offered);
+        let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.versions)
             .map_err(|error| format!("tls: {error}"))?
             .with_client_cert_verifier(verifier)

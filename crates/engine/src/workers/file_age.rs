@@ -13,6 +13,10 @@
 //! The limit is `base_ms` (one second) while at most `ENTRIES_PER_BASE` entries wait for a
 //! checkpoint. It grows in proportion to their number, up to five times `base_ms`. Under heavy
 //! load, waiting longer saves I/O, because one write of a page then covers more changes.
+//!
+//! A *sparse* checkpoint writes several pages for each entry, as it does under a trickle of writes or if
+//! they are spread over many groups. A few of those are prompt, so that a copy after a single change has
+//! it. If they keep coming, the limit is five times `base_ms` too.
 
 use quorate_storage::btree::PageHold;
 use std::collections::VecDeque;
@@ -22,6 +26,11 @@ use std::collections::VecDeque;
 /// for 1,000 writes a second, plus a quarter for bursts.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
+/// A checkpoint is sparse if it writes more than this for each entry.
+const SPARSE_ENTRY_BYTES: u64 = 4 << 10;
+/// The number of sparse checkpoints in a row that are prompt. Each `BASES_MAX` times `base_ms` without one
+/// allow for another.
+const PROMPT_SPARSE_MAX: u64 = 6;
 /// A throttled checkpoint takes this many times as long as one at full speed. It pauses for three
 /// times the duration of each chunk that it writes (`PAUSE_PER_WORK` in `runtime::tasks`).
 const PACED_SLOWDOWN: u64 = 4;
@@ -52,6 +61,8 @@ pub(super) struct FileAge {
     running: Option<Running>,
     /// How long the last checkpoint would have taken at full speed, without throttling.
     work_ms: u64,
+    /// When the sparse checkpoints so far would have ended, had they come at the longest interval.
+    sparse_until_ms: u64,
 }
 
 impl FileAge {
@@ -72,6 +83,18 @@ impl FileAge {
     pub fn end_pacing(&mut self, now_ms: u64) {
         if let Some(running) = &mut self.running {
             running.unpaced_ms.get_or_insert(now_ms);
+        }
+    }
+
+    /// Records how much the running checkpoint has written. Call it before `checkpoint_ended`.
+    pub fn checkpoint_wrote(&mut self, now_ms: u64, bytes: u64, base_ms: u64) {
+        let Some(backlog) = self.running.and_then(|running| running.backlog) else { return };
+        if bytes / backlog.entries > SPARSE_ENTRY_BYTES {
+            let interval_ms = base_ms.saturating_mul(BASES_MAX);
+            let latest_ms =
+                now_ms.saturating_add(interval_ms.saturating_mul(PROMPT_SPARSE_MAX + 1));
+            self.sparse_until_ms =
+                self.sparse_until_ms.max(now_ms).saturating_add(interval_ms).min(latest_ms);
         }
     }
 
@@ -120,8 +143,13 @@ impl FileAge {
     }
 
     fn unpaced_at_ms(&self, backlog: Backlog, base_ms: u64) -> u64 {
+        let longest_ms = base_ms.saturating_mul(BASES_MAX);
+        let is_trickle = self.sparse_until_ms.saturating_sub(backlog.since_ms)
+            > longest_ms.saturating_mul(PROMPT_SPARSE_MAX - 1);
+        let shortest_ms = if is_trickle { longest_ms } else { base_ms };
+
         let limit_ms = (base_ms.saturating_mul(backlog.entries) / ENTRIES_PER_BASE)
-            .clamp(base_ms, base_ms.saturating_mul(BASES_MAX));
+            .clamp(shortest_ms, longest_ms);
         let needed_ms = self.work_ms + self.work_ms / 2 + base_ms / 4;
         backlog.since_ms.saturating_add(limit_ms).saturating_sub(needed_ms)
     }

@@ -55,6 +55,29 @@ fn under_heavy_load_checkpoints_are_rarer_and_the_file_is_less_than_5_seconds_be
 }
 
 #[test]
+fn a_lasting_trickle_gets_few_checkpoints_and_a_lone_write_a_prompt_one() {
+    let (mut cluster, id) = Cluster::led(1, 1, |_| {});
+    let mut trickle = |seconds| {
+        let before = cluster.applier(id).checkpoints();
+        for _ in 0..seconds {
+            cluster.put(id, GroupId(1), "heartbeat", "value");
+            cluster.run(1_000);
+            let since_ms = cluster.member(id).state.behind_since_ms();
+            assert!(since_ms.is_none_or(|since_ms| cluster.now_ms() - since_ms < 5_000));
+        }
+        cluster.applier(id).checkpoints() - before
+    };
+    trickle(10);
+    let checkpoints = trickle(30);
+    assert!((6..=8).contains(&checkpoints), "{checkpoints}");
+
+    cluster.run(15_000);
+    cluster.put(id, GroupId(1), "lone", "value");
+    cluster.run(1_000);
+    assert_eq!(cluster.member(id).state.behind_since_ms(), None);
+}
+
+#[test]
 fn an_idle_member_does_not_write_to_the_store() {
     let (mut cluster, id) = Cluster::led(1, 1, |_| {});
     greatest_age(&mut cluster, id, 1, 1, 700);

@@ -13,6 +13,7 @@ pub mod framing;
 pub mod headers;
 pub mod raw_chunks;
 pub mod server;
+mod stream_body;
 pub mod txn_size;
 mod unary_fast_path;
 

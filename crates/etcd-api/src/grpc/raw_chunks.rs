@@ -1,8 +1,8 @@
-//! Lets a response stream send a message that it encodes by itself, in chunks. tonic would hold the
+//! Lets a response stream send a message that it encodes by itself, in chunks. The body would hold the
 //! whole message in memory.
 //!
-//! The stream leaves a chunk here and stays pending. tonic then flushes its earlier messages, and
-//! once it is pending too, the response body sends the chunk. Such messages are never compressed.
+//! The stream leaves a chunk here and stays pending. The body then sends its earlier messages, and
+//! once it is pending too, the chunk. Such messages are never compressed.
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};

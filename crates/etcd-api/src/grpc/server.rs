@@ -3,11 +3,14 @@
 
 use super::codec::{self, AnyCodec, Outgoing};
 use super::raw_chunks::RawChunks;
+use super::stream_body::StreamBody;
 use super::{headers, unary_fast_path};
 use crate::grpc::txn_size::TxnOpsMax;
 use bytes::Bytes;
 use prost::Message;
+use quorate_engine::runtime::shared::lock;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codec::{Codec, CompressionEncoding};
@@ -54,7 +57,11 @@ impl Incoming {
         method: Method<'a, In, BoxStream<Out>>,
     ) -> ResponseFuture<'a> {
         let mut grpc = self.grpc(ProstCodec::<Out, In>::new());
-        Box::pin(async move { grpc.server_streaming(MethodService(method), self.request).await })
+        Box::pin(async move {
+            let messages = Diverted::new();
+            let method = |request| messages.divert(method(request));
+            messages.attach(grpc.server_streaming(MethodService(&method), self.request).await)
+        })
     }
 
     pub fn bidi_stream<'a, In: Message + Default + 'static, Out: Message + 'static>(
@@ -65,7 +72,10 @@ impl Incoming {
         let chunks = RawChunks::default();
         self.request.extensions_mut().insert(chunks.clone());
         Box::pin(async move {
-            grpc.streaming(MethodService(method), self.request).await.map(|body| chunks.merge(body))
+            let messages = Diverted::new();
+            let method = |request| messages.divert(method(request));
+            let response = grpc.streaming(MethodService(&method), self.request).await;
+            messages.attach(response).map(|body| chunks.merge(body))
         })
     }
 
@@ -79,6 +89,32 @@ impl Incoming {
             true => grpc.send_compressed(CompressionEncoding::Gzip),
             false => grpc,
         }
+    }
+}
+
+/// A method's response stream, on its way past tonic to a `StreamBody`. tonic still decodes the requests and
+/// makes the response's headers.
+struct Diverted<M>(Arc<Mutex<Option<BoxStream<M>>>>);
+
+impl<M: Message + 'static> Diverted<M> {
+    fn new() -> Diverted<M> {
+        Diverted(Arc::new(Mutex::new(None)))
+    }
+
+    fn divert<'a>(&self, outcome: Pending<'a, BoxStream<M>>) -> Pending<'a, BoxStream<M>> {
+        let slot = self.0.clone();
+        Box::pin(async move {
+            Ok(outcome.await?.map(|messages| {
+                *lock(&slot) = Some(messages);
+                Box::pin(tokio_stream::empty()) as BoxStream<M>
+            }))
+        })
+    }
+
+    fn attach(&self, response: http::Response<Body>) -> http::Response<Body> {
+        let Some(messages) = lock(&self.0).take() else { return response };
+        let is_gzipped = response.headers().contains_key("grpc-encoding");
+        response.map(|_| Body::new(StreamBody::new(messages, is_gzipped)))
     }
 }
 

@@ -107,7 +107,7 @@ type Compares = List<Nested, COMPARE_BYTES_MIN>;
 impl Command {
     /// Returns the oldest cluster version at which every member can apply this command.
     pub fn min_version(&self) -> ClusterVersion {
-        self.since()
+        if self.has_lz4_frame() { ClusterVersion::V6 } else { self.since() }
     }
 }
 

@@ -8,6 +8,7 @@ pub mod arbitrary;
 mod auth;
 pub mod command;
 mod key_range;
+pub mod key_value;
 mod lease_id;
 pub mod load;
 pub mod migration;

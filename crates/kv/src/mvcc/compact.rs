@@ -250,7 +250,6 @@ impl Keyspace {
     /// Removes a version, and returns the units of `work` that this took.
     fn remove_version(&mut self, revision: Revision) -> Result<usize, StorageError> {
         let Some(item) = self.by_rev.remove(&revision_key(revision))? else { return Ok(1) };
-        self.changes += 1;
         let record = Record::decode(item.value)?;
 
         if let Some(saved) = self.saved_bytes_at(revision) {

@@ -7,6 +7,7 @@
 //! Release 0.2 did not, so the same background scan counts them in the data that it wrote.
 
 use super::Keyspace;
+use super::compression::Codec;
 use super::key::revision_key;
 use super::record::Record;
 use crate::types::{Revision, StorageError};
@@ -56,6 +57,19 @@ impl Keyspace {
             self.stored_progress = None;
             self.enable_compression();
         }
+    }
+
+    /// Compresses new values with `codec`, unless a newer one is in use. Old values stay as they are.
+    pub(crate) fn allow_codec(&mut self, codec: Codec) {
+        assert!(self.counts_saved_bytes(), "a later format includes the earlier ones");
+        if self.state.codec < codec {
+            self.state.codec = codec;
+            self.stored_progress = None;
+        }
+    }
+
+    pub(crate) fn codec(&self) -> Codec {
+        self.state.codec
     }
 
     pub(crate) fn counts_saved_bytes(&self) -> bool {
@@ -146,7 +160,7 @@ impl Keyspace {
             left = left.saturating_sub(1 + record.raw().len() / BUDGET_UNIT_BYTES);
             left = buggify::limit("conversion-step", left, left / 4);
 
-            let compressed = record.compressed();
+            let compressed = record.compressed(self.codec());
             if let Some(saved) = &mut self.state.saved_bytes {
                 let newly = compressed.as_ref().map(|raw| (record.raw().len() - raw.len()) as u64);
                 *saved = saved.saturating_add(newly.unwrap_or_else(|| record.saved_bytes()));
@@ -158,7 +172,6 @@ impl Keyspace {
         let last = converted.last().map(|(revision, ..)| *revision);
         for (revision, raw, live) in converted {
             self.by_rev.put(&revision_key(revision), raw, live)?;
-            self.changes += 1;
         }
         if let Some(last) = last {
             // Merge the leaves that have shrunk. Start a few revisions before this step's first, to

@@ -203,10 +203,4 @@ impl Keyspace {
         let by_key: u64 = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
     }
-
-    /// Releases all old versions of the by-key tree that are kept to speed up paginated lists
-    /// (`Pins`), so that their pages can be reused. The lists still work, only more slowly.
-    pub fn release_pins(&self) {
-        self.pins.expire(u64::MAX);
-    }
 }

@@ -1,6 +1,6 @@
 //! The harness of the fuzz target `record_decode`.
 
-use super::compression::VALUE_BYTES_MAX;
+use super::compression::{Codec, VALUE_BYTES_MAX};
 use super::record::{NewRecord, Record};
 use crate::types::{LeaseId, Revision};
 use bytes::Bytes;
@@ -20,7 +20,8 @@ pub fn fuzz_record(data: &[u8]) {
     let revision = Revision::new(2, 0);
     let (key, lease) = (b"key", LeaseId::NONE);
     let new = NewRecord { revision, create: 2, version: 1, lease, key, value: Some(&value) };
-    let Some(stored) = Record::encode(&new, None, -1).compressed() else { return };
+    let codec = if data.len().is_multiple_of(4) { Codec::Zstd } else { Codec::Lz4 };
+    let Some(stored) = Record::encode(&new, None, -1).compressed(codec) else { return };
     assert_eq!(read(stored.clone()).as_deref(), Some(&value[..]));
     let mut damaged = stored.to_vec();
     for change in data.chunks_exact(2).take(4) {

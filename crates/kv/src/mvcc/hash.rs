@@ -1,13 +1,14 @@
 //! etcd's HashKV: a checksum of the history up to a revision.
 
+use super::crc_concatenation::concatenate;
 use super::error::ReadError;
 use super::history;
 use super::range::{TreeReader, Versions};
-use super::record::Record;
+use super::record::{Record, RecordRef, StoredValue};
 use super::units::read_units;
 use super::view::KeyspaceView;
 use crate::types::{ApiError, StorageError};
-use quorate_storage::btree::Cursor;
+use quorate_storage::btree::{Cursor, Direction, Visit};
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,10 +68,8 @@ impl HashRead {
 
         let mut scratch = Vec::new();
         while steps > 0 {
-            let record = match cursor.next()? {
-                Some((_, value, _)) => Some(Record::decode(value)?),
-                None => None,
-            };
+            let entry = cursor.step(Direction::Forward, Visit::All)?;
+            let record = entry.map(|entry| Record::decode(entry.value)).transpose()?;
             let Some(record) = record.filter(|record| record.revision.main <= at) else {
                 return Ok(Some(HashKv { hash: self.crc, compact_revision, hash_revision: at }));
             };
@@ -83,19 +82,39 @@ impl HashRead {
                     Some(keep_at) => keep_at,
                     None => *self.keep_at.insert(reads.keep_revision(at)?),
                 };
-                if record.tombstone() || !reads.is_newest_at(&record, keep_at)? {
+                if record.tombstone() || !reads.is_newest_at(&record.shared(), keep_at)? {
                     continue;
                 }
             }
 
-            scratch.clear();
-            let value = reads.value_of(&record)?;
-            history::put_key(record.revision, record.tombstone(), &mut scratch);
-            history::put_value(&record, &value, &mut scratch);
-            self.crc = crc32c::crc32c_append(self.crc, &scratch);
+            self.crc = append_row(self.crc, &record, &mut scratch)?;
         }
         Ok(None)
     }
+}
+
+/// Continues `crc` over the key and the value of a record's row.
+fn append_row(
+    mut crc: u32,
+    record: &RecordRef<'_>,
+    scratch: &mut Vec<u8>,
+) -> Result<u32, StorageError> {
+    let row = history::row_of(record)?;
+    scratch.clear();
+    history::put_key(record.revision, record.tombstone(), scratch);
+    row.put_before_value(scratch);
+
+    match record.stored_value()? {
+        _ if row.value_len == 0 => {}
+        StoredValue::Compressed(frame) if let Some(of_value) = frame.stated_crc() => {
+            crc = concatenate(crc32c::crc32c_append(crc, scratch), of_value, row.value_len as u32);
+            scratch.clear();
+        }
+        _ => record.put_value(scratch)?,
+    }
+
+    row.put_after_value(scratch);
+    Ok(crc32c::crc32c_append(crc, scratch))
 }
 
 impl TreeReader {

@@ -6,11 +6,10 @@
 //!         only the user key for a tombstone; empty for a version of the empty key
 //! ```
 
-use super::record::Record;
+use super::record::{Buffer, Record};
 use super::view::KeyspaceView;
+use crate::codec::key_value::Fields;
 use crate::types::{Revision, StorageError};
-use bytes::Bytes;
-use quorate_engine::codec::varint::{put_varint, varint_len};
 use quorate_storage::btree::Cursor;
 
 pub(super) fn put_key(revision: Revision, is_tombstone: bool, out: &mut Vec<u8>) {
@@ -22,51 +21,11 @@ pub(super) fn put_key(revision: Revision, is_tombstone: bool, out: &mut Vec<u8>)
     }
 }
 
-/// Returns the number of bytes that `put_value` appends.
-fn value_bytes(record: &Record, value: &[u8]) -> usize {
-    if record.key().is_empty() {
-        return 0;
-    }
-    let bytes = |bytes: &[u8]| match bytes.len() {
-        0 => 0,
-        length => 1 + varint_len(length as u64) + length,
-    };
-    let number = |number: i64| if number == 0 { 0 } else { 1 + varint_len(number as u64) };
-    if record.tombstone() {
-        return bytes(record.key());
-    }
-    let numbers = [record.create, record.revision.main, record.version, record.lease.0];
-    bytes(record.key()) + bytes(value) + numbers.map(number).iter().sum::<usize>()
-}
-
-pub(super) fn put_value(record: &Record, value: &[u8], out: &mut Vec<u8>) {
-    if record.key().is_empty() {
-        return;
-    }
-
-    // Protobuf omits a field that is empty or zero.
-    let bytes = |out: &mut Vec<u8>, field: u8, bytes: &[u8]| {
-        if !bytes.is_empty() {
-            out.push(field << 3 | 2);
-            put_varint(out, bytes.len() as u64);
-            out.extend_from_slice(bytes);
-        }
-    };
-    let number = |out: &mut Vec<u8>, field: u8, number: i64| {
-        if number != 0 {
-            out.push(field << 3);
-            put_varint(out, number as u64);
-        }
-    };
-
-    bytes(out, 1, record.key());
-    if !record.tombstone() {
-        number(out, 2, record.create);
-        number(out, 3, record.revision.main);
-        number(out, 4, record.version);
-        bytes(out, 5, value);
-        number(out, 6, record.lease.0);
-    }
+/// Returns the fields of the row of a record from the by-revision tree.
+pub(super) fn row_of<B: Buffer>(record: &Record<B>) -> Result<Fields<'_>, StorageError> {
+    let value_len = record.stored_value()?.len();
+    let only_key = Fields { key: record.key(), ..Fields::default() };
+    Ok(if record.is_live() { record.fields(value_len) } else { only_key })
 }
 
 /// A cursor over all stored versions, in revision order.
@@ -93,27 +52,32 @@ impl KeyspaceView {
     }
 }
 
-/// The value of one row in etcd's storage format, not yet encoded. It holds `None` if the row is
+/// The value of one row in etcd's storage format, not yet encoded. It has no record if the row is
 /// not a stored record, but a generated marker for revisions that a restore skipped (see
 /// `HistoryRead::next`).
 #[derive(Debug)]
-pub struct HistoryValue(Option<(Record, Bytes)>);
+pub struct HistoryValue {
+    record: Option<Record>,
+    size: usize,
+}
 
 impl HistoryValue {
-    fn parts(&self) -> Option<(&Record, &[u8])> {
-        self.0.as_ref().map(|(record, value)| (record, &value[..]))
-    }
-
-    /// Returns the encoded length in bytes.
+    /// Returns the encoded length in bytes. That needs no decompression.
     pub fn size(&self) -> usize {
-        self.parts().map_or(0, |(record, value)| value_bytes(record, value))
+        self.size
     }
 
     /// Appends the encoded value to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        if let Some((record, value)) = self.parts() {
-            put_value(record, value, out);
+    pub fn put(&self, out: &mut Vec<u8>) -> Result<(), StorageError> {
+        let Some(record) = &self.record else { return Ok(()) };
+        let row = row_of(record)?;
+
+        row.put_before_value(out);
+        if row.value_len > 0 {
+            record.put_value(out)?;
         }
+        row.put_after_value(out);
+        Ok(())
     }
 }
 
@@ -132,22 +96,13 @@ impl HistoryRead {
             }
             put_key(Revision::new(self.revision, 0), false, key);
             self.last_returned = self.revision;
-            return Ok(Some(HistoryValue(None)));
+            return Ok(Some(HistoryValue { record: None, size: 0 }));
         };
 
         let record = Record::decode(stored)?;
-        let Some(value) = record.value()? else {
-            let expected = "a key version with a value";
-            return Err(StorageError::corrupt(
-                "keyspace",
-                0,
-                expected,
-                "a key version without one",
-            ));
-        };
-
+        let size = row_of(&record)?.encoded_len();
         put_key(record.revision, record.tombstone(), key);
         self.last_returned = record.revision.main;
-        Ok(Some(HistoryValue(Some((record, value)))))
+        Ok(Some(HistoryValue { record: Some(record), size }))
     }
 }

@@ -12,6 +12,7 @@
 
 use super::Keyspace;
 use super::auth::auth_row_key;
+use super::compression::Codec;
 use super::conversion::Compression;
 use super::index_entries::IndexEntries;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
@@ -67,6 +68,7 @@ pub struct Import {
     compact_revision: i64,
     newest: i64,
     compresses: bool,
+    codec: Codec,
     saved_bytes: Option<u64>,
 }
 
@@ -91,6 +93,7 @@ impl Import {
             compact_revision,
             newest: 1,
             compresses: store.format() >= ClusterVersion::V2.store_format(),
+            codec: Codec::of(ClusterVersion::of_store_format(store.format())),
             saved_bytes: (store.format() >= ClusterVersion::V3.store_format()).then_some(0),
         }
     }
@@ -125,7 +128,8 @@ impl Import {
 
         self.record.clear();
         let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);
-        let compressed = self.compresses.then(|| parts.compress(&self.record)).flatten();
+        let compressed =
+            self.compresses.then(|| parts.compress(self.codec, &self.record)).flatten();
         let stored = compressed.as_ref().unwrap_or(&self.record);
         if let Some(saved) = &mut self.saved_bytes {
             *saved += (self.record.len() - stored.len()) as u64;
@@ -204,6 +208,7 @@ impl Import {
             compacted,
             compact_scan: Revision::new(compacted.max(0), 0),
             compression: if self.compresses { Compression::On } else { Compression::Off },
+            codec: self.codec,
             saved_bytes: self.saved_bytes,
             ..State::new()
         };

@@ -1,5 +1,6 @@
 //! A keyspace's trees and counters, and how they are checkpointed and reopened.
 
+use super::compression::Codec;
 use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::Record;
@@ -41,6 +42,8 @@ const STATE_FORMAT: u64 = 1;
 const COMPRESSED_STATE_FORMAT: u64 = 2;
 /// The format that ends with `State::saved_bytes`.
 const COUNTED_STATE_FORMAT: u64 = 3;
+/// The same, for a keyspace that may have values in LZ4.
+const LZ4_STATE_FORMAT: u64 = 4;
 /// Maximum size of the META tree for a keyspace to count as fast to open (`opens_quickly`). This is
 /// enough for about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
@@ -64,6 +67,7 @@ pub(super) struct State {
     pub applied_term: Term,
     pub hashes: StateHashHistory,
     pub compression: Compression,
+    pub codec: Codec,
     /// Bytes that compression saves in the history, or `None` before cluster version 3.
     pub saved_bytes: Option<u64>,
 }
@@ -79,6 +83,7 @@ impl State {
             applied_term: Term::ZERO,
             hashes: StateHashHistory::default(),
             compression: Compression::Off,
+            codec: Codec::Zstd,
             saved_bytes: None,
         }
     }
@@ -88,7 +93,8 @@ impl State {
         let format = match self.compression {
             Compression::Off => STATE_FORMAT,
             _ if self.saved_bytes.is_none() => COMPRESSED_STATE_FORMAT,
-            _ => COUNTED_STATE_FORMAT,
+            _ if self.codec == Codec::Zstd => COUNTED_STATE_FORMAT,
+            _ => LZ4_STATE_FORMAT,
         };
         put_varint(&mut out, format);
 
@@ -120,9 +126,8 @@ impl State {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         let mut scan = VarintReader { rest: bytes };
-        let format = scan
-            .varint()
-            .filter(|format| (STATE_FORMAT..=COUNTED_STATE_FORMAT).contains(format))?;
+        let format =
+            scan.varint().filter(|format| (STATE_FORMAT..=LZ4_STATE_FORMAT).contains(format))?;
         let state = State {
             revision: scan.signed()?,
             compact_revision: scan.signed()?,
@@ -140,7 +145,8 @@ impl State {
                 )),
                 Some(_) => return None,
             },
-            saved_bytes: if format == COUNTED_STATE_FORMAT { Some(scan.varint()?) } else { None },
+            codec: if format == LZ4_STATE_FORMAT { Codec::Lz4 } else { Codec::Zstd },
+            saved_bytes: if format >= COUNTED_STATE_FORMAT { Some(scan.varint()?) } else { None },
         };
         state.is_valid().then_some(state)
     }
@@ -183,7 +189,7 @@ impl Keyspace {
             state: State::new(),
             alarms: Arc::default(),
             auth: Arc::default(),
-            pins: Arc::default(),
+            known_counts: Arc::default(),
             next_chunk: 0,
             migration: None,
             skipped: SkippedRevisions::default(),
@@ -192,7 +198,6 @@ impl Keyspace {
             is_watched: true,
             placeholders_at: LogIndex::ZERO,
             round: None,
-            changes: 0,
             stored_progress: None,
             suspended: None,
             command_batch: None,
@@ -374,7 +379,6 @@ impl Keyspace {
     /// copy the tree path that it changes, so take one per applied batch rather than one per
     /// command.
     pub fn view(&self) -> KeyspaceView {
-        self.pins.expire(self.changes);
         KeyspaceView::new(self)
     }
 
@@ -402,13 +406,6 @@ impl Keyspace {
     /// the `META` tree.
     pub(crate) fn is_flushed(&self) -> bool {
         self.stored_progress == Some(self.progress())
-    }
-
-    /// Called after each checkpoint, to age the old tree roots that are kept for paginated lists
-    /// (`Pins`). A root is released after a few checkpoints, because it keeps freed pages from
-    /// being reused.
-    pub(crate) fn age_pins(&mut self) {
-        self.pins.age();
     }
 
     /// Returns immutable views of the trees, to send as a Raft snapshot. `BY_KEY_BUFFER` is not
@@ -465,26 +462,6 @@ mod tests {
         assert!(save(&mut keyspace) > 0, "others");
         let again = Keyspace::open(GroupId::ROOT, &store).expect("as it was saved");
         assert_eq!(again.applied(), (LogIndex(7), Term(2)));
-    }
-
-    #[test]
-    fn a_list_that_was_not_read_to_its_end_does_not_keep_the_pages_of_others() {
-        let store = Store::in_memory();
-        let mut quiet = Keyspace::open(GroupId(2), &store).expect("an empty one");
-        let mut busy = store.tree(GroupId(3), BY_KEY);
-        quiet.view().pin();
-        for round in 0..200 {
-            busy.put(b"key", vec![round; 100_000].into(), true).expect("no disk");
-            let trees = vec![(GroupId(3), BY_KEY, busy.view())];
-            let done = store.begin_checkpoint(trees, BTreeMap::new()).run().expect("no disk");
-            busy.adopt(&done);
-            quorate_engine::apply::adopt_checkpoint(&mut quiet, &done);
-        }
-        assert!(
-            store.sizes().file_bytes < 5_000_000,
-            "of 20 MB that were written: {:?}",
-            store.sizes()
-        );
     }
 
     #[test]

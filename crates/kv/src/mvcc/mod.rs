@@ -67,6 +67,7 @@ mod check;
 mod compact;
 mod compression;
 mod conversion;
+mod crc_concatenation;
 mod deferred_range;
 mod delete;
 mod delete_cost;
@@ -80,17 +81,21 @@ mod import;
 mod index_entries;
 mod key;
 mod keyspace;
+mod known_counts;
 mod lease;
 mod load;
 mod migration;
+mod past_count;
 mod put;
 mod range;
+mod range_entry;
 mod range_read;
 mod record;
 mod replica;
 mod salvage;
 mod scan_cost;
 mod skip;
+mod sorter;
 mod state_hash;
 mod txn;
 mod txn_plan;
@@ -108,9 +113,10 @@ pub use apply::Applied;
 pub use check::{
     check_delete, check_put, check_range, check_txn, is_read_only, quota_cost, total_ops_max,
 };
-pub use compression::Compressor;
 #[cfg(any(test, feature = "inside"))]
 pub use compression::incompressible_text;
+pub(crate) use compression::is_worth_trying;
+pub use compression::{Codec, Compressor};
 pub use deferred_range::DeferredRange;
 pub(crate) use delete_cost::DeleteCounter;
 pub use delete_cost::{DeleteCost, Deletion};
@@ -124,7 +130,8 @@ pub use import::{Import, ImportedState};
 pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, TREE_KINDS};
 pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
-pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
+pub use range_entry::{KeptEntry, RangeEntry};
+pub use range_read::{EntryCallback, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
 pub use replica::History;
 pub use salvage::Loss;
@@ -143,10 +150,10 @@ use super::types::{GroupId, LogIndex, NodeId, Revision};
 use compact::CompactionRound;
 use conversion::Compression;
 use keyspace::State;
+use known_counts::KnownCounts;
 use quorate_storage::btree::{Buffered, Tree};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use view::Pins;
 use write::WriteState;
 
 /// The raised alarms, by member.
@@ -164,7 +171,7 @@ pub struct Keyspace {
     state: State,
     alarms: Arc<Alarms>,
     auth: Arc<AuthState>,
-    pins: Arc<Pins>,
+    known_counts: Arc<KnownCounts>,
     /// Number of the next backup chunk that `load` expects.
     next_chunk: u64,
     /// Set if the keyspace follows another cluster, or has taken over from one.
@@ -180,9 +187,6 @@ pub struct Keyspace {
     placeholders_at: LogIndex,
     /// The batch of obsolete versions that physical compaction is collecting or removing.
     round: Option<CompactionRound>,
-    /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
-    /// to decide when to release an old tree root that it keeps for a paginated list.
-    changes: u64,
     /// The applied index and the progress of compaction and compression, as last written to the
     /// META tree. If the current values differ, `state` must be written again.
     stored_progress: Option<(LogIndex, i64, Revision, Compression)>,

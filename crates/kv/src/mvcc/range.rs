@@ -2,13 +2,16 @@
 
 use super::Keyspace;
 use super::key::{before_end, bounds, revision_key};
-use super::record::Record;
+use super::record::{Record, RecordRef};
 use super::units::read_units;
 use crate::types::reply::KeyValue;
 use crate::types::skipped::SkippedRevisions;
 use crate::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
-use quorate_storage::btree::{Cursor, View};
+use quorate_storage::btree::{Cursor, Direction, Entry, Slice, View, Visit};
+
+/// Cost of searching a key's history, in steps of a range read.
+const SEARCH_STEPS: usize = 4;
 
 /// Looks up records by revision, which is enough to walk a key's history.
 pub(super) trait Versions {
@@ -40,15 +43,6 @@ pub(super) trait Versions {
         }
         let whole = self.version(record.revision)?.ok_or_else(|| missing(record.revision))?;
         whole.value()?.ok_or_else(|| missing(record.revision))
-    }
-
-    /// Returns the length of a record's value in bytes. The value itself is read only if the record
-    /// does not store its length.
-    fn value_len(&self, record: &Record) -> Result<usize, StorageError> {
-        match record.value_len() {
-            Some(len) => Ok(len),
-            None => Ok(self.value_of(record)?.len()),
-        }
     }
 
     fn key_value(&self, record: &Record) -> Result<KeyValue, StorageError> {
@@ -137,12 +131,38 @@ impl TreeReader {
         let mut walk = Walk::new(None, false);
         let mut records = Vec::new();
         while budget > 0 && !walk.is_done() {
-            if let WalkStep::Live(record) = walk.step(self, range)? {
+            if let Some(record) = walk.step(self, range)? {
                 budget = budget.saturating_sub(read_units(&record, false));
                 records.push(record);
             }
         }
         Ok((records, walk.is_done()))
+    }
+
+    /// Returns the first change that a read at revision `main` must not see.
+    pub fn first_hidden(&self, main: i64) -> Revision {
+        let next = Revision::new(main.saturating_add(1), 0);
+        self.hidden_from.map_or(next, |from| from.min(next))
+    }
+
+    /// Passes the version that a key had at revision `main` to `visit`, if the key existed. `latest` is its
+    /// index entry. Also returns the steps that searching the history took.
+    #[inline]
+    pub fn visit_at<R>(
+        &self,
+        latest: &RecordRef<'_>,
+        main: i64,
+        visit: impl FnOnce(&RecordRef<'_>) -> R,
+    ) -> Result<(Option<R>, usize), StorageError> {
+        if latest.revision < self.first_hidden(main) {
+            return Ok(((!latest.tombstone()).then(|| visit(latest)), 0));
+        }
+        if latest.parent().is_none() {
+            return Ok((None, 0));
+        }
+
+        let found = self.visible_at(latest.shared(), main)?.filter(|found| !found.tombstone());
+        Ok((found.map(|found| visit(&found.borrowed())), SEARCH_STEPS))
     }
 
     /// Like `find_at`, but also skips the changes from `hidden_from` on.
@@ -174,16 +194,6 @@ enum Place {
     End,
 }
 
-/// The result of visiting one key of a range (`Walk::step`).
-#[derive(Debug)]
-pub(super) enum WalkStep {
-    /// A key that exists at the revision, with its version there.
-    Live(Record),
-    /// A key that does not exist at the revision.
-    Absent,
-    End,
-}
-
 impl Walk {
     pub fn new(past: Option<i64>, reverse: bool) -> Walk {
         Walk { past, reverse, place: Place::Start }
@@ -199,59 +209,72 @@ impl Walk {
         matches!(self.place, Place::End)
     }
 
-    /// Visits the next key. `reads` and `range` must be the same in every call.
-    pub fn step(&mut self, reads: &TreeReader, range: &KeyRange) -> Result<WalkStep, StorageError> {
-        if let Place::Start = self.place {
-            if range.is_single() || range.is_empty_range() {
-                self.place = Place::End;
-            }
-            if range.is_single()
-                && let Some(item) = reads.by_key.get(&range.key)?
-            {
-                return self.visit(reads, range.key.clone(), item.value, item.live);
-            }
-            if self.is_done() {
-                return Ok(WalkStep::End);
-            }
+    /// Returns the latest version of the next live key, or `None` at the end. `reads` and `range` must be
+    /// the same in every call.
+    pub fn step(
+        &mut self,
+        reads: &TreeReader,
+        range: &KeyRange,
+    ) -> Result<Option<Record>, StorageError> {
+        debug_assert!(self.past.is_none(), "a walk in the past also stops at absent keys");
+        Ok(self.visit(reads, range, |record| record.shared())?.0)
+    }
 
-            let mut cursor = reads.by_key.cursor();
-            match (self.reverse, range.is_from_key()) {
-                (false, _) => cursor.seek(&range.key)?,
-                (true, true) => cursor.seek_last()?,
-                (true, false) => cursor.seek(&range.end)?,
-            }
-            self.place = Place::At(cursor);
+    /// Moves to the next key, and lends its version to `visit` if the key exists at the revision. Also
+    /// returns the steps that searching the history took.
+    #[inline]
+    pub fn visit<R>(
+        &mut self,
+        reads: &TreeReader,
+        range: &KeyRange,
+        visit: impl FnOnce(&RecordRef<'_>) -> R,
+    ) -> Result<(Option<R>, usize), StorageError> {
+        let item;
+        if let Place::Start = self.place {
+            self.place = self.first_place(reads, range)?;
+            item = range.is_single().then(|| reads.by_key.get(&range.key)).transpose()?.flatten();
+        } else {
+            item = None;
         }
 
-        let Place::At(cursor) = &mut self.place else { return Ok(WalkStep::End) };
-        let entry = if self.reverse { cursor.prev()? } else { cursor.next()? };
-        let is_inside =
-            |key: &Bytes| if self.reverse { *key >= range.key } else { before_end(range, key) };
-        match entry {
-            Some((key, index_entry, live)) if is_inside(&key) => {
-                self.visit(reads, key, index_entry, live)
+        // A key that is deleted now may have existed in the past.
+        let keys = if self.past.is_some() { Visit::All } else { Visit::Live };
+        let entry = match &mut self.place {
+            Place::At(cursor) if self.reverse => cursor
+                .step(Direction::Backward, keys)?
+                .filter(|entry| entry.key[..] >= range.key[..]),
+            Place::At(cursor) => {
+                cursor.step(Direction::Forward, keys)?.filter(|entry| before_end(range, &entry.key))
             }
-            _ => {
-                self.place = Place::End;
-                Ok(WalkStep::End)
-            }
+            Place::Start | Place::End => item.as_ref().map(|item| Entry {
+                key: Slice::from(&range.key),
+                value: Slice::from(&item.value),
+                live: item.live,
+            }),
+        };
+        let Some(entry) = entry.filter(|entry| entry.live || keys == Visit::All) else {
+            self.place = Place::End;
+            return Ok((None, 0));
+        };
+
+        let latest = Record::decode_index_entry(entry.key, entry.value)?;
+        match self.past {
+            None => Ok((Some(visit(&latest)), 0)),
+            Some(at) => reads.visit_at(&latest, at, visit),
         }
     }
 
-    fn visit(
-        &self,
-        reads: &TreeReader,
-        key: Bytes,
-        index_entry: Bytes,
-        live: bool,
-    ) -> Result<WalkStep, StorageError> {
-        let record = match self.past {
-            None if live => Some(Record::decode_index_entry(key, index_entry)?),
-            None => None,
-            Some(at) => reads
-                .visible_at(Record::decode_index_entry(key, index_entry)?, at)?
-                .filter(|r| !r.tombstone()),
-        };
-        Ok(record.map_or(WalkStep::Absent, WalkStep::Live))
+    fn first_place(&self, reads: &TreeReader, range: &KeyRange) -> Result<Place, StorageError> {
+        if range.is_single() || range.is_empty_range() {
+            return Ok(Place::End);
+        }
+
+        let mut cursor = reads.by_key.cursor();
+        match (self.reverse, range.is_from_key()) {
+            (false, _) => cursor.seek(&range.key)?,
+            (true, true) => cursor.seek_last()?,
+            (true, false) => cursor.seek(&range.end)?,
+        }
+        Ok(Place::At(cursor))
     }
 }

@@ -14,28 +14,21 @@
 
 use super::error::ReadError;
 use super::key::revision_key;
-use super::range::{TreeReader, Versions, Walk, WalkStep, missing};
-use super::record::Record;
+use super::known_counts::KnownCounts;
+use super::past_count::PastCount;
+use super::range::{TreeReader, Versions, Walk, missing};
+use super::range_entry::{Kept, KeptEntry, RangeEntry};
+use super::record::RecordRef;
+use super::sorter::{LOOKUP_STEPS, Sorter};
 use super::view::KeyspaceView;
 use crate::types::command::{RangeRequest, SortOrder, SortTarget};
 use crate::types::reply::{KeyValue, RangeReply};
-use crate::types::{ApiError, KeyRange, Revision, StorageError};
+use crate::types::{ApiError, KeyRange, StorageError};
 use bytes::Bytes;
-use quorate_raft::buggify;
 use quorate_storage::btree::{Finder, cold_reads};
 
-/// Cost of reading one key at a past revision, in steps (units of work of about 0.5 µs). Such a
-/// read needs lookups in the by-revision tree.
-const PAST_STEPS: usize = 4;
-/// Cost in steps (units of work of about 0.5 µs) of an extra lookup in the by-revision tree.
-const LOOKUP_STEPS: usize = 4;
-/// Number of copied bytes that count as one step (about 0.5 µs of work).
-const STEP_BYTES: usize = 128;
 /// Number of key bytes that count as one step.
 const KEY_STEP_BYTES: usize = 512;
-/// A sorted read discards the entries beyond its limit whenever it has collected `2 * limit +
-/// SORT_SLACK` of them.
-const SORT_SLACK: usize = 64;
 /// Number of keys whose values are prefetched after a value has had to come from the disk.
 const READ_AHEAD_KEYS: usize = 64;
 
@@ -48,41 +41,6 @@ pub struct Totals {
     pub count: i64,
 }
 
-/// One entry of a range's result. Its value is read on demand.
-#[derive(Debug)]
-pub struct RangeEntry<'a> {
-    reads: &'a TreeReader,
-    values: &'a mut Finder,
-    record: &'a Record,
-    keys_only: bool,
-}
-
-impl RangeEntry<'_> {
-    pub fn key_value(&mut self) -> Result<KeyValue, StorageError> {
-        let value = match self.keys_only {
-            // An old version's key would otherwise keep its value in memory, which no limit counts.
-            true if self.record.raw().len() > KEY_STEP_BYTES => {
-                let key = Bytes::copy_from_slice(self.record.key());
-                return Ok(KeyValue { key, ..self.record.key_value(Bytes::new()) });
-            }
-            true => Some(Bytes::new()),
-            false if self.record.has_value() => self.record.value()?,
-            false => match self.values.get(&revision_key(self.record.revision))? {
-                Some(item) => Record::decode(item.value)?.value()?,
-                None => None,
-            },
-        };
-        Ok(self.record.key_value(value.ok_or_else(|| missing(self.record.revision))?))
-    }
-
-    /// Returns the entry without its value, and the value's length. Usually does not read the
-    /// value.
-    pub fn without_value(&self) -> Result<(KeyValue, usize), StorageError> {
-        let len = if self.keys_only { 0 } else { self.reads.value_len(self.record)? };
-        Ok((self.record.key_value(Bytes::new()), len))
-    }
-}
-
 /// A callback that consumes one entry of a range. It returns the cost of its work in steps (about
 /// 0.5 µs each), or `usize::MAX` to end the current time slice.
 pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<usize, StorageError>;
@@ -91,9 +49,6 @@ pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<us
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     View(KeyspaceView),
-    /// An earlier revision, read from an old root of the by-key tree that was kept for a paginated
-    /// list (`Pins`).
-    Pinned(TreeReader),
     /// The state in the middle of a txn, which does not correspond to any revision.
     State(TreeReader),
 }
@@ -102,7 +57,14 @@ impl Source {
     fn reads(&self) -> &TreeReader {
         match self {
             Source::View(view) => view.reads(),
-            Source::Pinned(reads) | Source::State(reads) => reads,
+            Source::State(reads) => reads,
+        }
+    }
+
+    fn known_counts(&self) -> Option<&KnownCounts> {
+        match self {
+            Source::View(view) => view.known_counts(),
+            Source::State(_) => None,
         }
     }
 }
@@ -126,8 +88,11 @@ pub struct RangeRead {
     passed: usize,
     passed_max: usize,
     live: i64,
-    /// The last live key that the read has visited. A resumed read continues after it.
-    last: Option<Record>,
+    /// The last live key that the read has visited, if it may have more. A resumed read continues after it.
+    last: Vec<u8>,
+    counting: Option<Box<PastCount>>,
+    /// The count that an earlier pass has found.
+    count: Option<i64>,
     /// Number of live keys that were counted before the read was suspended. A resumed read's
     /// `request.range` covers only the remaining keys, so these are added to its count.
     live_before: i64,
@@ -145,6 +110,7 @@ pub struct SuspendedRead {
     request: RangeRequest,
     passed: usize,
     live: i64,
+    count: Option<i64>,
     stage: Stage,
 }
 
@@ -156,6 +122,7 @@ impl SuspendedRead {
         read.passed = self.passed;
         read.live = self.live;
         read.live_before = self.live;
+        read.count = self.count;
         read.stage = self.stage;
         Ok(read)
     }
@@ -197,7 +164,9 @@ impl RangeRead {
             passed: 0,
             passed_max,
             live: 0,
-            last: None,
+            last: Vec::new(),
+            counting: None,
+            count: None,
             live_before: 0,
             prefetched: 0,
             sorter,
@@ -244,8 +213,8 @@ impl RangeRead {
         let mut request = self.request.clone();
         let mut stage = self.stage;
         request.revision = self.at;
-        if let (Stage::Walking, Some(last)) = (stage, &self.last) {
-            let key: &[u8] = last.key();
+        if matches!(stage, Stage::Walking) && !self.last.is_empty() {
+            let key = &self.last[..];
             if !is_reverse(&request) {
                 request.range.key = [key, &[0]].concat().into();
             } else if key > &request.range.key[..] {
@@ -257,7 +226,42 @@ impl RangeRead {
                 stage = Stage::Done(Totals { more: self.passed > self.limit, count: self.live });
             }
         }
-        Some(SuspendedRead { request, passed: self.passed, live: self.live, stage })
+        Some(SuspendedRead {
+            request,
+            passed: self.passed,
+            live: self.live,
+            count: self.count,
+            stage,
+        })
+    }
+
+    /// Reads the values of entries that this read has emitted.
+    pub fn load(&mut self, entries: Vec<KeptEntry>) -> Result<Vec<KeyValue>, StorageError> {
+        let mut kvs = Vec::with_capacity(entries.len());
+        let mut entries = entries.into_iter();
+        let mut cold_before = Some(cold_reads());
+
+        while let Some(KeptEntry(entry)) = entries.next() {
+            kvs.push(match entry {
+                Kept::Complete(kv) => kv,
+                Kept::Record(record) => {
+                    let (values, record) = (&mut self.values, &record.borrowed());
+                    RangeEntry { values, record, keys_only: false }.key_value()?
+                }
+            });
+
+            // A value came from the disk, so the next ones probably will too.
+            if cold_before.take_if(|before| *before != cold_reads()).is_some() {
+                for KeptEntry(next) in entries.as_slice() {
+                    if let Kept::Record(next) = next
+                        && !next.has_value()
+                    {
+                        self.source.reads().by_rev.prefetch(&revision_key(next.revision));
+                    }
+                }
+            }
+        }
+        Ok(kvs)
     }
 
     /// Runs the read to completion and returns all entries.
@@ -292,71 +296,102 @@ impl RangeRead {
                 self.passed = 0;
                 self.live = 0;
                 self.stage = Stage::Walking;
-                self.last = None;
+                self.last.clear();
+                self.counting = None;
                 self.prefetched = 0;
             }
         }
     }
 
     fn walk(&mut self, emit: EntryCallback<'_>) -> Result<usize, StorageError> {
+        let RangeRead { request, values, sorter, passed, last, .. } = self;
+        let is_single = request.range.is_single();
+        if (request.count_only || *passed == self.passed_max) && !is_single {
+            return self.count_keys();
+        }
+
         let reads = self.source.reads();
-        if self.request.count_only && !self.is_past {
-            let count = self.live_before + reads.count(&self.request.range)?;
-            self.stage = Stage::Done(Totals { more: false, count });
-            return Ok(1);
-        }
-
-        let cost = if self.is_past { PAST_STEPS } else { 1 };
-        let mut more_cost = 0;
-        if let WalkStep::Live(record) = self.walk.step(reads, &self.request.range)? {
-            self.live += 1;
-            let is_wanted = !self.request.count_only && self.passed < self.passed_max;
-            if is_wanted && passes(&self.request, &record) {
-                self.passed += 1;
-                if let Some(sorter) = &mut self.sorter {
-                    more_cost = sorter.add(reads, &record)?;
-                } else if self.passed <= self.limit {
-                    let keys_only = self.request.keys_only;
-                    let values = &mut self.values;
-                    let descents_before = values.descents();
-                    let cold_before = cold_reads();
-                    more_cost =
-                        emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
-                    more_cost = more_cost.saturating_add(self.values.descents() - descents_before);
-
-                    // A value came from the disk, so the next ones probably will too.
-                    if cold_reads() != cold_before && self.passed > self.prefetched {
-                        let keys = READ_AHEAD_KEYS.min(self.limit - self.passed);
-                        self.prefetched = self.passed + keys;
-                        prefetch_values(reads, &self.request, &record, keys)?;
-                    }
-                }
+        let cold_before = cold_reads();
+        let (visited, searching) = self.walk.visit(reads, &request.range, |record| {
+            if !is_single {
+                record.key()[..].clone_into(last);
             }
-            more_cost = more_cost.saturating_add(record.key().len() / KEY_STEP_BYTES);
-            self.last = Some(record);
-        }
+            let cost = record.key().len() / KEY_STEP_BYTES;
+            if request.count_only || !passes(request, record) {
+                return Ok(cost);
+            }
+
+            *passed += 1;
+            let descents_before = values.descents();
+            let keys_only = request.keys_only && sorter.is_none();
+            let mut entry = RangeEntry { values, record, keys_only };
+            let own = match sorter {
+                Some(sorter) => sorter.add(&mut entry)?,
+                None if *passed <= self.limit => emit(&mut entry)?,
+                None => 0,
+            };
+            Ok::<_, StorageError>(own.saturating_add(cost + values.descents() - descents_before))
+        })?;
+        self.live += i64::from(visited.is_some());
+        let cost = visited.transpose()?.unwrap_or(0).saturating_add(1 + searching);
 
         if self.walk.is_done() {
             self.end(self.live);
-        } else if self.passed == self.passed_max && !self.is_past {
-            self.end(self.live_before + reads.count(&self.request.range)?);
+        } else if cold_reads() != cold_before && self.values.descents() > 0 {
+            self.read_ahead()?;
         }
-        Ok(cost.saturating_add(more_cost))
+        Ok(cost)
+    }
+
+    /// Called after a page has had to come from the disk, as the next values probably will too.
+    fn read_ahead(&mut self) -> Result<(), StorageError> {
+        if self.sorter.is_some() || self.passed <= self.prefetched {
+            return Ok(());
+        }
+        let keys = READ_AHEAD_KEYS.min(self.limit.saturating_sub(self.passed));
+        self.prefetched = self.passed + keys;
+        prefetch_values(self.source.reads(), &self.request, &self.last, keys)
+    }
+
+    /// Takes a step towards the number of keys in the range, once no more entries are wanted.
+    fn count_keys(&mut self) -> Result<usize, StorageError> {
+        let (reads, range) = (self.source.reads(), &self.request.range);
+        let known_counts = self.source.known_counts();
+
+        let (cost, count) = match &mut self.counting {
+            None if self.count.is_some() => (1, self.count),
+            None if !self.is_past || range.is_empty_range() => {
+                (1, Some(self.live_before + reads.count(range)?))
+            }
+            None => {
+                let earlier_page = known_counts.and_then(|known| known.before(self.at, range));
+                self.counting = Some(PastCount::new(reads, range, self.at, earlier_page)?.into());
+                (LOOKUP_STEPS, None)
+            }
+            Some(counting) => {
+                let (cost, count) = counting.step(reads)?;
+                (cost, count.map(|count| self.live_before + count))
+            }
+        };
+        let Some(count) = count else { return Ok(cost) };
+
+        let has_next_page =
+            self.passed > self.limit && self.sorter.is_none() && !is_reverse(&self.request);
+        if let Some(known) = known_counts.filter(|_| has_next_page && self.count.is_none()) {
+            known.add(self.at, range, count - self.live_before);
+        }
+        self.end(count);
+        Ok(cost)
     }
 
     fn end(&mut self, count: i64) {
         // A txn may keep thousands of finished reads, so release the pages that this one holds.
-        self.last = None;
+        self.last = Vec::new();
+        self.counting = None;
         self.walk.restart();
 
+        self.count = Some(count);
         let totals = Totals { more: self.passed > self.limit, count };
-        if totals.more
-            && !self.is_past
-            && let Source::View(view) = &self.source
-        {
-            view.pin();
-        }
-
         self.stage = match &mut self.sorter {
             Some(sorter) => {
                 sorter.sort_and_truncate();
@@ -373,16 +408,16 @@ impl RangeRead {
         emit: EntryCallback<'_>,
     ) -> Result<usize, StorageError> {
         let sorter = self.sorter.as_ref().expect("a sorted read has a sorter");
-        let Some((_, revision)) = sorter.entries.get(at) else {
+        let Some(revision) = sorter.get(at) else {
             self.stage = Stage::Done(totals);
             return Ok(1);
         };
         let reads = self.source.reads();
-        let record = reads.version(*revision)?.ok_or_else(|| missing(*revision))?;
+        let record = reads.version(revision)?.ok_or_else(|| missing(revision))?;
         self.stage = Stage::Ordered(at + 1, totals);
         let keys_only = self.request.keys_only;
         let values = &mut self.values;
-        let cost = emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
+        let cost = emit(&mut RangeEntry { values, record: &record.borrowed(), keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS + record.key().len() / KEY_STEP_BYTES))
     }
 }
@@ -393,29 +428,18 @@ impl RangeRead {
 fn prefetch_values(
     reads: &TreeReader,
     request: &RangeRequest,
-    last: &Record,
+    last: &[u8],
     keys: usize,
 ) -> Result<(), StorageError> {
-    if request.range.is_single() {
-        return Ok(());
-    }
-
     let KeyRange { key, end } = request.range.clone();
-    let reverse = is_reverse(request);
-    let rest = if reverse {
-        KeyRange { key, end: last.key().clone() }
-    } else {
-        KeyRange { key: last.key().clone(), end }
-    };
+    let (reverse, last) = (is_reverse(request), Bytes::copy_from_slice(last));
+    let rest = if reverse { KeyRange { key, end: last } } else { KeyRange { key: last, end } };
 
     let mut walk = Walk::new(None, reverse);
     for _ in 0..=keys {
-        match walk.step(reads, &rest)? {
-            WalkStep::Live(next) if !next.has_value() => {
-                reads.by_rev.prefetch(&revision_key(next.revision));
-            }
-            WalkStep::Live(_) | WalkStep::Absent => {}
-            WalkStep::End => break,
+        let Some(next) = walk.step(reads, &rest)? else { break };
+        if !next.has_value() {
+            reads.by_rev.prefetch(&revision_key(next.revision));
         }
     }
     Ok(())
@@ -432,7 +456,7 @@ fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn passes(request: &RangeRequest, record: &Record) -> bool {
+fn passes(request: &RangeRequest, record: &RecordRef<'_>) -> bool {
     let inside = |number: i64, min: i64, max: i64| {
         (min == 0 || number >= min) && (max == 0 || number <= max)
     };
@@ -440,86 +464,11 @@ fn passes(request: &RangeRequest, record: &Record) -> bool {
         && inside(record.create, request.min_create_revision, request.max_create_revision)
 }
 
-/// Sorts entries by a target other than the key, and keeps the first `limit` of them.
-#[derive(Debug)]
-struct Sorter {
-    target: SortTarget,
-    descending: bool,
-    /// Maximum number of entries to return.
-    limit: usize,
-    /// For each entry, the value to sort by and the revision of its record. Entries with equal
-    /// values stay in key order.
-    entries: Vec<(SortKey, Revision)>,
-    bytes: usize,
-}
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum SortKey {
-    Number(i64),
-    Value(Box<[u8]>),
-}
-
-impl SortKey {
-    fn bytes(&self) -> usize {
-        let value = match self {
-            SortKey::Number(_) => 0,
-            SortKey::Value(value) => value.len(),
-        };
-        size_of::<(SortKey, Revision)>() + value
-    }
-}
-
-impl Sorter {
-    fn new(request: &RangeRequest, limit: usize) -> Sorter {
-        let descending = request.sort_order == SortOrder::Descend;
-        Sorter { target: request.sort_target, descending, limit, entries: Vec::new(), bytes: 0 }
-    }
-
-    fn add(&mut self, reads: &TreeReader, record: &Record) -> Result<usize, StorageError> {
-        let mut cost = 1;
-        let by = match self.target {
-            SortTarget::Version => SortKey::Number(record.version),
-            SortTarget::Create => SortKey::Number(record.create),
-            SortTarget::Mod => SortKey::Number(record.revision.main),
-            SortTarget::Value => {
-                let value = reads.value_of(record)?;
-                cost += LOOKUP_STEPS + value.len() / STEP_BYTES;
-                SortKey::Value(value.as_ref().into())
-            }
-            SortTarget::Key => unreachable!("the tree has the keys in order"),
-        };
-
-        self.bytes += by.bytes();
-        self.entries.push((by, record.revision));
-        let slack = buggify::limit("sort-slack", SORT_SLACK, 1);
-        if self.entries.len() >= self.limit.saturating_mul(2).saturating_add(slack) {
-            self.sort_and_truncate();
-        }
-        Ok(cost)
-    }
-
-    /// Sorts the entries and discards those beyond the limit.
-    fn sort_and_truncate(&mut self) {
-        let descending = self.descending;
-        self.entries.sort_by(|(a, _), (b, _)| if descending { b.cmp(a) } else { a.cmp(b) });
-        if self.entries.len() > self.limit {
-            self.entries.truncate(self.limit);
-            self.bytes = self.entries.iter().map(|(by, _)| by.bytes()).sum();
-        }
-    }
-}
-
 impl KeyspaceView {
     /// Starts reading a range. The request must have passed `check_range`.
     pub fn read(self, request: RangeRequest) -> Result<RangeRead, ApiError> {
-        let reads = self.reads();
-        let at = reads.resolve(request.revision)?;
-        let pinned = if at < reads.revision { self.pinned(at) } else { None };
-        let source = match pinned {
-            Some(by_key) => Source::Pinned(TreeReader { by_key, revision: at, ..reads.clone() }),
-            None => Source::View(self),
-        };
-        Ok(RangeRead::new(source, request, at))
+        let at = self.reads().resolve(request.revision)?;
+        Ok(RangeRead::new(Source::View(self), request, at))
     }
 
     /// Reads a whole range in a single call.

@@ -9,7 +9,7 @@
 //! [key length (varint), key,] value (the rest)
 //! ```
 //!
-//! A compressed value is its original length (a varint) and a zstd frame (`compression`).
+//! A compressed value is its original length (a varint) and a frame (`compression`).
 //!
 //! The by-revision tree holds every record in full, in write order. A put appends to its right
 //! edge, so a value is written once, next to values written at about the same time. The by-key tree
@@ -39,8 +39,8 @@
 //! they are the same on every node.
 //!
 //! Why not an index entry for each old version? That would double the by-key work of every put and
-//! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
-//! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
+//! of every compacted revision, only to speed up a rare kind of read: in the common case, a paginated
+//! list at a recent revision, most keys have not changed since.
 //!
 //! # Why does the key index have one entry per key?
 //!
@@ -59,13 +59,16 @@
 //! reads of current values follow a chain. In both cases a damaged page would lose versions on
 //! other pages too. benches/README.md shows what the first kind would save.
 
-use super::compression;
+use super::compression::{Codec, Frame};
 use super::key::revision_key;
 use super::varint::VarintReader;
+use crate::codec::key_value::Fields;
 use crate::types::reply::KeyValue;
 use crate::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use quorate_engine::codec::varint::{put_varint, put_zigzag, varint_len};
+use quorate_storage::btree::Slice;
+use std::ops::{Deref, Range};
 
 const TOMBSTONE: u8 = 1;
 const VALUE_APART: u8 = 2;
@@ -77,17 +80,60 @@ const COMPRESSED: u8 = 16;
 /// would slow down keys-only ranges and counts, and enlarge the leaves that each put rewrites.
 pub(super) const INLINE_VALUE_MAX: usize = 32;
 
+/// The bytes of a record, which are either shared with their page or borrowed from it.
+pub(super) trait Buffer: Deref<Target = [u8]> {
+    fn part(&self, range: Range<usize>) -> Self;
+    fn shared(&self) -> Bytes;
+}
+
+impl Buffer for Bytes {
+    fn part(&self, range: Range<usize>) -> Bytes {
+        self.slice(range)
+    }
+    fn shared(&self) -> Bytes {
+        self.clone()
+    }
+}
+
+impl Buffer for Slice<'_> {
+    fn part(&self, range: Range<usize>) -> Self {
+        Slice::part(*self, range)
+    }
+    fn shared(&self) -> Bytes {
+        self.share()
+    }
+}
+
+/// A record that a scan looks at, and usually does not keep.
+pub(super) type RecordRef<'a> = Record<Slice<'a>>;
+
+/// The value in a full record.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StoredValue<'a> {
+    Plain(&'a [u8]),
+    Compressed(Frame<'a>),
+}
+
+impl StoredValue<'_> {
+    pub fn len(&self) -> usize {
+        match self {
+            StoredValue::Plain(value) => value.len(),
+            StoredValue::Compressed(frame) => frame.value_len(),
+        }
+    }
+}
+
 /// A decoded record. Decoding is cheap, because the key and value are slices of the stored bytes.
 #[derive(Clone, Debug)]
-pub(super) struct Record {
+pub(super) struct Record<B = Bytes> {
     pub revision: Revision,
     pub create: i64,
     pub version: i64,
     pub lease: LeaseId,
     flags: u8,
     parts: Parts,
-    key: Bytes,
-    raw: Bytes,
+    key: B,
+    raw: B,
 }
 
 /// The fields of a record to be written. A tombstone has `value: None`.
@@ -187,12 +233,12 @@ impl NewRecord<'_> {
 impl Parts {
     /// Returns the record `raw` with its value compressed, or `None` if it should be stored as it
     /// is.
-    pub fn compress(&self, raw: &[u8]) -> Option<Vec<u8>> {
+    pub fn compress(&self, codec: Codec, raw: &[u8]) -> Option<Vec<u8>> {
         let (head, value) = raw.split_at(self.value_at);
         if head[0] & (COMPRESSED | VALUE_APART) != 0 {
             return None;
         }
-        let frame = compression::compress(value)?;
+        let frame = codec.compress(value)?;
         let mut out = Vec::with_capacity(head.len() + 4 + frame.len());
         out.extend_from_slice(head);
         out[0] |= COMPRESSED;
@@ -259,8 +305,25 @@ impl Record {
         self.ancestors().skip(skip).take_while(move |a| a.main > compact)
     }
 
+    pub fn borrowed(&self) -> RecordRef<'_> {
+        self.with_bytes(Slice::from(&self.key), Slice::from(&self.raw))
+    }
+}
+
+impl<B: Buffer> Record<B> {
+    /// Returns this record in a form that keeps its page alive.
+    pub fn shared(&self) -> Record {
+        self.with_bytes(self.key.shared(), self.raw.shared())
+    }
+
+    fn with_bytes<C>(&self, key: C, raw: C) -> Record<C> {
+        let Record { revision, create, version, lease, flags, parts, .. } = *self;
+        Record { revision, create, version, lease, flags, parts, key, raw }
+    }
+
     /// Decodes a record from the by-revision tree.
-    pub fn decode(raw: Bytes) -> Result<Record, StorageError> {
+    #[inline]
+    pub fn decode(raw: B) -> Result<Record<B>, StorageError> {
         Record::parse(None, raw).ok_or_else(|| {
             StorageError::corrupt("keyspace", 0, "a key version record", "invalid data")
         })
@@ -268,7 +331,7 @@ impl Record {
 
     /// Like `decode`, but also checks that the record belongs under `tree_key` in the by-revision
     /// tree. A scan that continues from a record's revision could otherwise loop forever.
-    pub fn decode_at(tree_key: &[u8], raw: Bytes) -> Result<Record, StorageError> {
+    pub fn decode_at(tree_key: &[u8], raw: B) -> Result<Record<B>, StorageError> {
         let record = Record::decode(raw)?;
         if tree_key != revision_key(record.revision) {
             let found = format!("revision {} in another place", record.revision);
@@ -278,11 +341,13 @@ impl Record {
     }
 
     /// Decodes the index entry that the by-key tree stores under `key`.
-    pub fn decode_index_entry(key: Bytes, raw: Bytes) -> Result<Record, StorageError> {
+    #[inline]
+    pub fn decode_index_entry(key: B, raw: B) -> Result<Record<B>, StorageError> {
         Record::parse(Some(key), raw).ok_or_else(invalid_index_entry)
     }
 
-    fn parse(key: Option<Bytes>, raw: Bytes) -> Option<Record> {
+    #[inline]
+    fn parse(key: Option<B>, raw: B) -> Option<Record<B>> {
         let (&flags, rest) = raw.split_first()?;
         let mut reader = VarintReader { rest };
         let offset = |reader: &VarintReader<'_>| raw.len() - reader.rest.len();
@@ -323,7 +388,7 @@ impl Record {
             let length = usize::try_from(reader.varint()?).ok()?;
             let from = offset(&reader);
             reader.rest = reader.rest.get(length..)?;
-            raw.slice(from..from + length)
+            raw.part(from..from + length)
         };
 
         let revision = Revision::new(main, sub);
@@ -349,10 +414,10 @@ impl Record {
     pub fn is_live(&self) -> bool {
         !self.tombstone() && !self.key.is_empty()
     }
-    pub fn raw(&self) -> &Bytes {
+    pub fn raw(&self) -> &B {
         &self.raw
     }
-    pub fn key(&self) -> &Bytes {
+    pub fn key(&self) -> &B {
         &self.key
     }
     /// Returns whether this record holds its value. An index entry may not.
@@ -364,15 +429,40 @@ impl Record {
         if !self.has_value() {
             return Ok(None);
         }
-        if self.flags & COMPRESSED == 0 {
-            return Ok(Some(self.raw.slice(self.parts.value_at..)));
-        }
+        Ok(Some(match self.stored_value()? {
+            StoredValue::Plain(_) => self.raw.part(self.parts.value_at..self.raw.len()).shared(),
+            StoredValue::Compressed(frame) => {
+                frame.decompress().ok_or_else(|| self.invalid_value())?.into()
+            }
+        }))
+    }
+    /// Returns the value as it is stored. Fails if this record does not hold it.
+    pub fn stored_value(&self) -> Result<StoredValue<'_>, StorageError> {
         let mut reader = VarintReader { rest: &self.raw[self.parts.value_at..] };
-        let len = reader.varint().and_then(|len| usize::try_from(len).ok());
-        let value = len.and_then(|len| compression::decompress(reader.rest, len));
-        let expected = || format!("a compressed value at revision {}", self.revision);
-        let invalid = || StorageError::corrupt("keyspace", 0, expected(), "invalid data");
-        value.map(|value| Some(value.into())).ok_or_else(invalid)
+        let stored = match self.flags & (VALUE_APART | COMPRESSED) {
+            0 => Some(StoredValue::Plain(reader.rest)),
+            COMPRESSED => {
+                let len = reader.varint().and_then(|len| usize::try_from(len).ok());
+                len.and_then(|len| Frame::new(reader.rest, len)).map(StoredValue::Compressed)
+            }
+            _ => None,
+        };
+        stored.ok_or_else(|| self.invalid_value())
+    }
+    /// Appends the value to `out`. Fails if this record does not hold it.
+    pub fn put_value(&self, out: &mut Vec<u8>) -> Result<(), StorageError> {
+        match self.stored_value()? {
+            StoredValue::Plain(value) => out.extend_from_slice(value),
+            StoredValue::Compressed(frame) => {
+                frame.decompress_into(out).ok_or_else(|| self.invalid_value())?
+            }
+        }
+        Ok(())
+    }
+    #[cold]
+    fn invalid_value(&self) -> StorageError {
+        let expected = format!("a compressed value at revision {}", self.revision);
+        StorageError::corrupt("keyspace", 0, expected, "invalid data")
     }
     /// Borrows the value of a new record, in the form in which it was given.
     pub fn new_value(&self) -> &[u8] {
@@ -380,19 +470,22 @@ impl Record {
         &self.raw[self.parts.value_at..]
     }
     /// Returns this record with its value compressed, or `None` if it should be stored as it is.
-    pub fn compressed(&self) -> Option<Bytes> {
-        self.parts.compress(&self.raw).map(Bytes::from)
+    pub fn compressed(&self, codec: Codec) -> Option<Bytes> {
+        self.parts.compress(codec, &self.raw).map(Bytes::from)
     }
-    /// Returns this record with its value decompressed, or `None` if it is not compressed.
-    pub fn decompressed(&self) -> Result<Option<Bytes>, StorageError> {
-        if self.flags & COMPRESSED == 0 {
-            return Ok(None);
+    /// Returns this record as a keyspace stores it that compresses with `codec`, or `None` if it is like
+    /// that already. A frame of an older codec stays as it is.
+    pub fn converted(&self, codec: Option<Codec>) -> Result<Option<Bytes>, StorageError> {
+        match self.stored_value()? {
+            StoredValue::Plain(_) => return Ok(codec.and_then(|codec| self.compressed(codec))),
+            StoredValue::Compressed(frame) if Some(frame.codec()) <= codec => return Ok(None),
+            StoredValue::Compressed(_) => {}
         }
 
         let value = self.value()?.unwrap_or_default();
         let mut raw = [&self.raw[..self.parts.value_at], &value].concat();
         raw[0] &= !COMPRESSED;
-        Ok(Some(raw.into()))
+        Ok(Some(codec.and_then(|codec| self.parts.compress(codec, &raw)).unwrap_or(raw).into()))
     }
     /// Returns the length of the value in bytes, or `None` if this record holds neither the value
     /// nor its length.
@@ -432,11 +525,22 @@ impl Record {
     /// Returns the key-value pair that a client sees, with the given value.
     pub fn key_value(&self, value: Bytes) -> KeyValue {
         KeyValue {
-            key: self.key.clone(),
+            key: self.key.shared(),
             value,
             create_revision: self.create,
             mod_revision: self.revision.main,
             version: self.version,
+            lease: self.lease,
+        }
+    }
+    /// Like `key_value`, but with only the value's length.
+    pub fn fields(&self, value_len: usize) -> Fields<'_> {
+        Fields {
+            key: &self.key,
+            create_revision: self.create,
+            mod_revision: self.revision.main,
+            version: self.version,
+            value_len,
             lease: self.lease,
         }
     }
@@ -557,7 +661,7 @@ mod tests {
             let found = [Record::decode(raw.clone()), Record::decode_index_entry(Bytes::new(), raw)];
             for record in found.into_iter().flatten() {
                 let _ = (record.ancestors().count(), record.value_len(), record.index_entry());
-                let _ = (record.value(), record.compressed());
+                let _ = (record.value(), record.compressed(Codec::Lz4));
             }
         }
     }

@@ -5,7 +5,7 @@
 //! proposed, never what it does.
 
 use super::KeyspaceView;
-use super::range::{Walk, WalkStep};
+use super::range::Walk;
 use super::units::{read_units, reads_values, units};
 use crate::types::command::{Command, KeyWrite, RequestOp, TxnRequest};
 use crate::types::{KeyRange, StorageError};
@@ -80,9 +80,8 @@ impl ScanCost {
     pub fn advance(&mut self, mut budget: usize) -> Result<Option<bool>, StorageError> {
         while let Some((range, with_values)) = self.remaining.0.last() {
             let units = match self.walk.step(self.view.reads(), range)? {
-                WalkStep::Live(record) => read_units(&record, *with_values),
-                WalkStep::Absent => 1,
-                WalkStep::End => {
+                Some(record) => read_units(&record, *with_values),
+                None => {
                     self.remaining.0.pop();
                     self.walk.restart();
                     1

@@ -1,6 +1,6 @@
 //! Evaluates a txn's compares, incrementally, to decide which branch it takes at each nesting level.
 
-use super::range::{TreeReader, Versions, Walk, WalkStep};
+use super::range::{TreeReader, Versions, Walk};
 use super::record::Record;
 use super::units::{read_units, reads_values};
 use crate::types::StorageError;
@@ -61,19 +61,19 @@ impl CompareEvaluator {
             let new = || (Walk::new(None, false), false);
             let (walk, any) = self.current.get_or_insert_with(new);
             match walk.step(reads, &compare.range)? {
-                WalkStep::Live(latest) => {
+                Some(latest) => {
                     *any = true;
                     *budget = budget.saturating_sub(read_units(&latest, reads_values(compare)));
                     if !reads.holds(compare, Some(&latest))? {
                         return Ok(Some(false));
                     }
                 }
-                WalkStep::Absent => *budget -= 1,
-                WalkStep::End if *any || reads.holds(compare, None)? => {
+                None if *any || reads.holds(compare, None)? => {
+                    *budget -= usize::from(!*any);
                     self.satisfied += 1;
                     self.current = None;
                 }
-                WalkStep::End => return Ok(Some(false)),
+                None => return Ok(Some(false)),
             }
         }
         Ok(None)

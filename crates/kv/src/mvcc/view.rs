@@ -1,6 +1,6 @@
-//! Immutable read snapshots (views) of a keyspace. This module also keeps (pins) old versions of
-//! the by-key tree, to speed up paginated lists.
+//! Immutable read snapshots (views) of a keyspace.
 
+use super::known_counts::KnownCounts;
 use super::range::TreeReader;
 use super::{Alarms, Keyspace};
 use crate::auth::AuthState;
@@ -8,83 +8,8 @@ use crate::types::StorageError;
 use crate::types::command::{Command, KeyWrite, PutRequest, RequestOp, TxnRequest};
 use crate::types::migration::Migration;
 use crate::types::skipped::SkippedRevisions;
-use quorate_raft::buggify;
 use quorate_storage::btree::View;
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-/// Maximum number of old versions of the by-key tree that are kept to speed up paginated lists
-/// (`Pins`). Each list in progress needs about one.
-const PINS_MAX: usize = 32;
-/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
-/// this many changes to the keyspace. Each change copies at most a leaf and its path, about 8 KiB.
-/// So an old version retains up to 32 MiB, an eighth of the default cache. At 1,000 writes per
-/// second, a list has about four seconds to finish.
-const PIN_AGE_CHANGES_MAX: u64 = 4096;
-/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
-/// this many checkpoints, even if its keyspace is idle. That is necessary because, while it is
-/// kept, no keyspace can reuse freed pages. Under light load there are two checkpoints per second.
-const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
-
-/// Old roots of the by-key tree, kept (pinned) to speed up paginated lists. A root is pinned when a
-/// range read is cut off by its limit, because the client will ask for the next page at the same
-/// revision. With the pinned root, that read is as cheap as one at the latest revision. Without it,
-/// the read gets the same result by walking back through each key's versions.
-#[derive(Debug, Default)]
-pub(super) struct Pins(Mutex<VecDeque<Pin>>);
-
-#[derive(Debug)]
-struct Pin {
-    revision: i64,
-    by_key: View,
-    /// The keyspace's change count (`Keyspace::changes`) in the view whose root is pinned. Used to
-    /// compute the pin's age.
-    changes: u64,
-    checkpoints: u8,
-}
-
-impl Pins {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Pin>> {
-        // Ignore poisoning: a panic cannot leave a partly added pin.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-    fn get(&self, revision: i64) -> Option<View> {
-        self.lock().iter().find(|pin| pin.revision == revision).map(|pin| pin.by_key.clone())
-    }
-    fn add(&self, revision: i64, by_key: &View, changes: u64) {
-        let mut pins = self.lock();
-        if pins.iter().any(|pin| pin.revision == revision) {
-            return;
-        }
-        if pins.len() == buggify::limit("list-pins", PINS_MAX, 1) {
-            pins.pop_front();
-        }
-        pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
-    }
-    /// Releases the pinned roots that are more than `PIN_AGE_CHANGES_MAX` changes old. `changes` is
-    /// the keyspace's current change count. Does nothing if a reader holds the lock, because the
-    /// applier calls this for every new view and must not wait for readers.
-    pub fn expire(&self, changes: u64) {
-        if let Ok(mut pins) = self.0.try_lock()
-            && !buggify::sometimes("list-pins-locked", 2)
-        {
-            let age_max = buggify::limit("list-pin-age", PIN_AGE_CHANGES_MAX, 4);
-            pins.retain(|pin| changes.saturating_sub(pin.changes) <= age_max);
-        }
-    }
-    /// Called after each checkpoint. Releases the pinned roots that are more than
-    /// `PIN_AGE_CHECKPOINTS_MAX` checkpoints old.
-    pub fn age(&self) {
-        self.lock().retain_mut(|pin| {
-            pin.checkpoints += 1;
-            pin.checkpoints <= PIN_AGE_CHECKPOINTS_MAX
-        });
-    }
-    #[cfg(test)]
-    pub fn len(&self) -> usize {
-        self.lock().len()
-    }
-}
+use std::sync::Arc;
 
 /// An immutable view of a keyspace. Cloning is cheap. A view keeps its pages from being reused, so
 /// do not hold it longer than necessary.
@@ -98,8 +23,7 @@ struct Inner {
     lease_keys: View,
     alarms: Arc<Alarms>,
     auth: Arc<AuthState>,
-    pins: Arc<Pins>,
-    changes: u64,
+    known_counts: Arc<KnownCounts>,
     compaction_pending: bool,
     loaded: Loaded,
     awaits_skip: bool,
@@ -117,8 +41,7 @@ impl KeyspaceView {
             lease_keys: keyspace.lease_keys.view(),
             alarms: Arc::clone(&keyspace.alarms),
             auth: Arc::clone(&keyspace.auth),
-            pins: Arc::clone(&keyspace.pins),
-            changes: keyspace.changes,
+            known_counts: Arc::clone(&keyspace.known_counts),
             compaction_pending: keyspace.compaction_pending(),
             loaded: keyspace.loaded(),
             awaits_skip: keyspace.awaits_skip,
@@ -133,7 +56,7 @@ impl KeyspaceView {
     /// reused. When a keyspace is removed from this member, tasks that still refer to the keyspace
     /// get this copy.
     pub fn emptied(&self) -> KeyspaceView {
-        let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
+        let Inner { reads, leases, lease_keys, alarms, auth, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
             loaded: self.0.loaded,
             awaits_skip: false,
@@ -147,8 +70,7 @@ impl KeyspaceView {
             lease_keys: lease_keys.emptied(),
             alarms: alarms.clone(),
             auth: auth.clone(),
-            pins: Arc::default(),
-            changes: *changes,
+            known_counts: Arc::default(),
             compaction_pending: false,
             bytes: 0,
             meta_bytes: 0,
@@ -209,10 +131,6 @@ impl KeyspaceView {
     pub(super) fn reads(&self) -> &TreeReader {
         &self.0.reads
     }
-    /// Returns the old root of the by-key tree that is pinned at `revision`, if any.
-    pub(super) fn pinned(&self, revision: i64) -> Option<View> {
-        self.0.pins.get(revision)
-    }
     pub(super) fn raised_alarms(&self) -> &Alarms {
         &self.0.alarms
     }
@@ -261,13 +179,9 @@ impl KeyspaceView {
         self.0.reads.by_key.live()
     }
 
-    /// Keeps (pins) this view's version of the by-key tree, so that the next pages of a paginated
-    /// list can be read from it.
-    pub(super) fn pin(&self) {
-        if self.0.loaded == Loaded::Part || self.is_copying() {
-            return;
-        }
-        self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
+    /// Returns the counts of recent lists, or `None` while a revision can still gain keys.
+    pub(super) fn known_counts(&self) -> Option<&KnownCounts> {
+        (self.0.loaded != Loaded::Part && !self.is_copying()).then_some(&self.0.known_counts)
     }
 
     /// Returns the users and roles as of this view, so that a permission check and the read that it

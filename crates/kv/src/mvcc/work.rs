@@ -5,7 +5,7 @@
 //! applied in several. The estimates never affect a command's result.
 
 use super::lease::LeaseKeysRead;
-use super::range::{Versions, Walk, WalkStep};
+use super::range::{Versions, Walk};
 use super::record::Record;
 use super::units::{read_units, reads_values, units};
 use super::{Keyspace, KeyspaceView};
@@ -82,11 +82,8 @@ impl Estimate<'_> {
         let reads = self.keyspace.reads(self.keyspace.revision());
         let mut walk = Walk::new(None, false);
         while self.units <= self.budget {
-            self.units += match walk.step(&reads, range)? {
-                WalkStep::Live(record) => read_units(&record, with_values),
-                WalkStep::Absent => 1,
-                WalkStep::End => break,
-            };
+            let Some(record) = walk.step(&reads, range)? else { break };
+            self.units += read_units(&record, with_values);
         }
         Ok(())
     }

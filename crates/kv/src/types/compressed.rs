@@ -1,6 +1,6 @@
 //! The values of a `Command::Compressed`.
 //!
-//! Each put's value is its original length (a varint), followed by a zstd frame if that is shorter, and
+//! Each put's value is its original length (a varint), followed by a frame if that is shorter, and
 //! otherwise by the value itself. The store keeps a compressed value in the same form, so a replica
 //! copies it without decompressing it.
 
@@ -8,6 +8,9 @@ use super::command::{Command, PutRequest, RequestOp, TxnRequest};
 use super::limits::{COMPRESSED_COMMAND_BYTES_MAX, COMPRESSED_VALUE_BYTES_MIN, EXPANSION_MAX};
 use bytes::Bytes;
 use quorate_engine::codec::varint::split_varint;
+
+/// The first byte of an LZ4 frame. That of a zstd frame is 0x28.
+pub(crate) const LZ4_TAG: u8 = b'L';
 
 /// A put's value in a compressed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +67,14 @@ impl Command {
         });
 
         is_valid.then(|| (original_bytes / EXPANSION_MAX).saturating_sub(logged_bytes))
+    }
+
+    /// Returns whether this is a compressed command with a value in LZ4.
+    pub(crate) fn has_lz4_frame(&self) -> bool {
+        let Command::Compressed(write) = self else { return false };
+        let is_lz4 =
+            |value: LoggedValue<'_>| value.is_frame() && value.body.starts_with(&[LZ4_TAG]);
+        !write.all_values(|logged| !LoggedValue::parse(logged).is_some_and(is_lz4))
     }
 
     /// Returns the total length of the puts' values.

@@ -22,7 +22,7 @@ pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// and holds one chunk in memory.
 pub const LONG_READS_MAX: usize = 64;
 /// Maximum long reads waiting to start. Further ones get "too many requests".
-pub const LONG_READS_WAITING_MAX: usize = 1_024;
+pub const LONG_READS_WAITING_MAX: usize = 16_384;
 /// Maximum total memory for sorting ranges by a field other than the key. This is enough to sort
 /// 1.6 million keys by a numeric field.
 pub const ORDER_BYTES_MAX: usize = 64 << 20;

@@ -3,6 +3,7 @@
 use super::cold::{READ_AHEAD_LEAVES, cold_reads};
 use super::finder::Finder;
 use super::node::Node;
+use super::slice::Entry;
 use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
@@ -28,6 +29,40 @@ pub struct Cursor {
     /// Bytes of leaves that this cursor may still add to the cache.
     bytes_left: usize,
     buffer: Option<Box<Finder>>,
+}
+
+/// The way in which a cursor moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// Towards higher keys.
+    Forward,
+    /// Towards lower keys.
+    Backward,
+}
+
+/// The entries at which a cursor stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visit {
+    /// Every entry.
+    All,
+    /// Those whose `live` flag is set. A subtree that has none is not read.
+    Live,
+}
+
+impl Visit {
+    /// Returns the nearest position among `candidates` of an entry or a child of `node` that is wanted.
+    #[inline]
+    fn first(self, node: &Node, mut candidates: Range<usize>, way: Direction) -> Option<usize> {
+        let is_wanted = |i: &usize| match self {
+            Visit::All => true,
+            Visit::Live if node.is_leaf() => node.body.is_live(*i),
+            Visit::Live => node.body.record(*i).live > 0,
+        };
+        match way {
+            Direction::Forward => candidates.find(is_wanted),
+            Direction::Backward => candidates.rfind(is_wanted),
+        }
+    }
 }
 
 impl View {
@@ -166,30 +201,43 @@ impl Cursor {
     // page.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<(Bytes, Bytes, bool)>, StorageError> {
-        loop {
-            let Some((leaf, gap)) = &mut self.leaf else { return Ok(None) };
-            if *gap < leaf.body.len() {
-                *gap += 1;
-                return entry(leaf, *gap - 1, &mut self.buffer).map(Some);
-            }
-            if !self.next_leaf()? {
-                return Ok(None);
-            }
-        }
+        Ok(self.step(Direction::Forward, Visit::All)?.map(shared))
     }
 
     /// Returns the key, value and live flag of the previous entry, or `None` at the beginning.
     pub fn prev(&mut self) -> Result<Option<(Bytes, Bytes, bool)>, StorageError> {
-        loop {
+        Ok(self.step(Direction::Backward, Visit::All)?.map(shared))
+    }
+
+    /// Moves past the nearest entry that `visit` selects, and borrows it.
+    #[doc(hidden)]
+    #[inline]
+    pub fn step(
+        &mut self,
+        way: Direction,
+        visit: Visit,
+    ) -> Result<Option<Entry<'_>>, StorageError> {
+        let found = loop {
             let Some((leaf, gap)) = &mut self.leaf else { return Ok(None) };
-            if *gap > 0 {
-                *gap -= 1;
-                return entry(leaf, *gap, &mut self.buffer).map(Some);
+            let is_forward = way == Direction::Forward;
+            let ahead = if is_forward { *gap..leaf.body.len() } else { 0..*gap };
+            if let Some(found) = visit.first(leaf, ahead, way) {
+                *gap = found + usize::from(is_forward);
+                break found;
             }
-            if !self.prev_leaf()? {
+            if !self.change_leaf(way, visit)? {
                 return Ok(None);
             }
+        };
+
+        let (leaf, _) = self.leaf.as_ref().expect("the entry was found in it");
+        let mut entry = leaf.body.entry(found);
+        if let Some(buffer) = &mut self.buffer
+            && let Some(buffered) = buffer.find(&entry.key)?
+        {
+            entry.value = buffered.value;
         }
+        Ok(Some(entry))
     }
 
     /// Returns child `at` of the inner node at `depth`. If that is a leaf that had to come from the
@@ -212,31 +260,29 @@ impl Cursor {
         child
     }
 
-    fn next_leaf(&mut self) -> Result<bool, StorageError> {
-        let Some(depth) = self.path.iter().rposition(|(node, at)| at + 1 < node.body.len()) else {
-            return Ok(false);
-        };
+    /// Moves to the nearest leaf that has an entry which `visit` selects. Returns false if there is none.
+    fn change_leaf(&mut self, way: Direction, visit: Visit) -> Result<bool, StorageError> {
+        let is_forward = way == Direction::Forward;
+        let branch = self.path.iter().enumerate().rev().find_map(|(depth, (node, at))| {
+            let siblings = if is_forward { at + 1..node.body.len() } else { 0..*at };
+            Some((depth, visit.first(node, siblings, way)?))
+        });
+        let Some((depth, at)) = branch else { return Ok(false) };
 
-        let at = self.path[depth].1 + 1;
-        let child = self.sibling(depth, at, at + 1..at + 1 + READ_AHEAD_LEAVES)?;
+        let ahead = match way {
+            Direction::Forward => at + 1..at + 1 + READ_AHEAD_LEAVES,
+            Direction::Backward => at.saturating_sub(READ_AHEAD_LEAVES)..at,
+        };
+        let child = self.sibling(depth, at, ahead)?;
         self.path.truncate(depth + 1);
         self.path[depth].1 = at;
         self.leaf = None;
-        self.descend(child, |_| 0)?;
-        Ok(true)
-    }
 
-    fn prev_leaf(&mut self) -> Result<bool, StorageError> {
-        let Some(depth) = self.path.iter().rposition(|(_, at)| *at > 0) else {
-            return Ok(false);
-        };
-
-        let at = self.path[depth].1 - 1;
-        let child = self.sibling(depth, at, at.saturating_sub(READ_AHEAD_LEAVES)..at)?;
-        self.path.truncate(depth + 1);
-        self.path[depth].1 = at;
-        self.leaf = None;
-        self.descend(child, end_of)?;
+        self.descend(child, |node| {
+            let edge = if is_forward { 0 } else { end_of(node) };
+            let children = if node.is_leaf() { 0 } else { node.body.len() };
+            visit.first(node, 0..children, way).unwrap_or(edge)
+        })?;
         Ok(true)
     }
 }
@@ -246,16 +292,6 @@ fn end_of(node: &Node) -> usize {
     if node.is_leaf() { node.body.len() } else { node.body.len() - 1 }
 }
 
-fn entry(
-    leaf: &Node,
-    i: usize,
-    buffer: &mut Option<Box<Finder>>,
-) -> Result<(Bytes, Bytes, bool), StorageError> {
-    let key = leaf.body.key_shared(i);
-    let buffered = match buffer {
-        Some(buffer) => buffer.get(&key)?,
-        None => None,
-    };
-    let value = buffered.map_or_else(|| leaf.body.value_shared(i), |item| item.value);
-    Ok((key, value, leaf.body.is_live(i)))
+fn shared(entry: Entry<'_>) -> (Bytes, Bytes, bool) {
+    (entry.key.share(), entry.value.share(), entry.live)
 }

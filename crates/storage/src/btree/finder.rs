@@ -1,7 +1,7 @@
 //! `Finder`: point lookups that reuse the previous lookup's leaf.
 
-use super::lookup::{ValueMode, item};
 use super::node::{Item, Node};
+use super::slice::Entry;
 use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
@@ -46,7 +46,11 @@ impl Finder {
         if let Some(buffered) = self.view.buffered(key)? {
             return Ok(Some(buffered));
         }
+        Ok(self.find(key)?.map(|entry| Item { value: entry.value.share(), live: entry.live }))
+    }
 
+    /// Like `get`, but borrows the entry. The view must have no overwrite buffer.
+    pub fn find(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, StorageError> {
         let (from, below) = &self.bounds;
         let is_in_leaf =
             self.leaf.is_some() && key >= from && below.as_ref().is_none_or(|below| key < below);
@@ -72,6 +76,6 @@ impl Finder {
         }
 
         let leaf = self.leaf.as_ref().expect("it was found a moment ago");
-        Ok(leaf.body.search(key).ok().map(|i| item(leaf, i, ValueMode::Slice)))
+        Ok(leaf.body.search(key).ok().map(|i| leaf.body.entry(i)))
     }
 }

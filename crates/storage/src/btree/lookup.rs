@@ -70,28 +70,28 @@ pub(super) fn get_marking(
     }
 }
 
-/// Counts the entries that have their `live` flag set and a key below `key`. With `or_equal`, `key`
-/// itself counts too. Reads only one path from `node` to a leaf.
-pub(super) fn live_below(
+/// Counts the entries with a key below `key`, and those of them that have their `live` flag set. With
+/// `or_equal`, `key` itself counts too. Reads only one path from `node` to a leaf.
+pub(super) fn count_below(
     pager: &Pager,
     node: &Node,
     key: &[u8],
     or_equal: bool,
-) -> Result<u64, StorageError> {
+) -> Result<(u64, u64), StorageError> {
     if node.is_leaf() {
         let end = match node.body.search(key) {
             Ok(i) => i + usize::from(or_equal),
             Err(i) => i,
         };
-        return Ok(node.body.live_before(end) as u64);
+        return Ok((end as u64, node.body.live_before(end) as u64));
     }
 
     let i = node.body.child_for(key);
-    let mut below = 0u64;
-    for left in 0..i {
-        below = below.saturating_add(node.body.record(left).live);
-    }
-
     let child = pager.child(node, i)?;
-    Ok(below.saturating_add(live_below(pager, &child, key, or_equal)?))
+    let (mut entries, mut live) = count_below(pager, &child, key, or_equal)?;
+    for left in (0..i).map(|left| node.body.record(left)) {
+        entries = entries.saturating_add(left.entries);
+        live = live.saturating_add(left.live);
+    }
+    Ok((entries, live))
 }

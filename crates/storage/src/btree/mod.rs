@@ -98,7 +98,7 @@
 //! - Loading nodes: `cache`, `pager` and `cold`.
 //! - The algorithms on one tree: `lookup`, `insert`, `delete`, `pack` and `relocate`.
 //! - The file: `meta`, `catalogue`, `inline`, `allocator`, `epoch` and `store` (the entry point).
-//! - Reading: `view`, `finder` and `cursor`.
+//! - Reading: `view`, `finder`, `cursor` and `slice`.
 //! - Writing: `tree`, `writer`, `checkpoint` and `checkpoint_tree`.
 //! - Then `bulk`, `spill`, `loose`, `buffered`, `reserve` and `verify`.
 //! - Damage: `damage`, `repair`, `orphans`, `copies`, `reclaim` and `scrub`.
@@ -150,6 +150,7 @@ mod repair;
 mod reserve;
 mod salvage;
 mod scrub;
+mod slice;
 mod spill;
 mod store;
 #[cfg(test)]
@@ -165,7 +166,7 @@ pub use bulk::BulkLoader;
 pub use catalogue::TreeKind;
 pub use checkpoint::{CheckpointDone, CheckpointJob, Step};
 pub use cold::{cold_reads, without_disk_waits};
-pub use cursor::Cursor;
+pub use cursor::{Cursor, Direction, Visit};
 pub use epoch::PageHold;
 pub use finder::Finder;
 #[cfg(any(test, feature = "inside"))]
@@ -176,6 +177,7 @@ pub use repair::{DamagedPage, Examination, LostLeaf};
 pub use reserve::Reusable;
 pub use salvage::LostRange;
 pub use scrub::{ESSENTIAL_PAGE, StoreScrub, StoreScrubStep};
+pub use slice::{Entry, Slice};
 pub use store::{Sizes, Store, StoreOptions};
 pub use tree::Tree;
 pub use verify::{Problem, VerifyReport};

@@ -8,6 +8,7 @@
 //! Bytes from disk become a `Slotted` only through `Slotted::from_page`. It validates everything
 //! that the accessors rely on, so no page can make them panic.
 
+use super::slice::{Entry, Slice};
 use bytes::{Bytes, BytesMut};
 use std::cmp::Ordering;
 
@@ -144,6 +145,20 @@ fn get_len(bytes: &[u8], at: usize) -> (usize, usize) {
     }
 }
 
+/// Compares two keys. Most differ in their first two words, for which a call of `memcmp` takes longer than
+/// the comparison.
+#[inline(always)]
+fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
+    for _ in 0..2 {
+        let Some((of_a, of_b)) = a.split_first_chunk().zip(b.split_first_chunk()) else { break };
+        match u64::from_be_bytes(*of_a.0).cmp(&u64::from_be_bytes(*of_b.0)) {
+            Ordering::Equal => (a, b) = (of_a.1, of_b.1),
+            unequal => return unequal,
+        }
+    }
+    a.cmp(b)
+}
+
 /// Like `get_len`, but for unvalidated bytes. Returns `None` if the prefix is malformed.
 fn check_len(bytes: &[u8], mut at: usize) -> Option<(usize, usize)> {
     let mut len = 0u64;
@@ -268,6 +283,17 @@ impl Slotted {
         let (from, to) = self.value_range(i);
         self.buf.slice(from..to)
     }
+    #[inline]
+    pub fn entry(&self, i: usize) -> Entry<'_> {
+        let (key_len, key_at) = get_len(&self.buf, self.start(i));
+        let (len, at) = get_len(&self.buf, key_at + key_len);
+        let all = Slice::from(&self.buf);
+        Entry {
+            key: all.part(key_at..key_at + key_len),
+            value: all.part(at..at + len),
+            live: self.is_live(i),
+        }
+    }
     pub fn record(&self, i: usize) -> ChildRecord {
         ChildRecord::decode(self.value(i))
     }
@@ -297,7 +323,7 @@ impl Slotted {
         let (mut low, mut high) = (0, self.count);
         // Most writes append a key greater than all others, so check the last key first.
         if high > 0 {
-            match key.cmp(key_at(buf, high - 1)) {
+            match compare(key, key_at(buf, high - 1)) {
                 Ordering::Greater => return Err(high),
                 Ordering::Equal => return Ok(high - 1),
                 Ordering::Less => high -= 1,
@@ -306,7 +332,7 @@ impl Slotted {
 
         while low < high {
             let middle = low + (high - low) / 2;
-            match key.cmp(key_at(buf, middle)) {
+            match compare(key, key_at(buf, middle)) {
                 Ordering::Greater => low = middle + 1,
                 Ordering::Less => high = middle,
                 Ordering::Equal => return Ok(middle),

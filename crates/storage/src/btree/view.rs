@@ -143,20 +143,30 @@ impl View {
         lower: Bound<&[u8]>,
         upper: Bound<&[u8]>,
     ) -> Result<u64, StorageError> {
-        let Some(node) = self.node()? else { return Ok(0) };
-        let below = |key, or_equal| lookup::live_below(self.pager(), node, key, or_equal);
+        Ok(self.count(lower, upper)?.1)
+    }
+
+    /// Like `count_live`, but first returns the number of all entries between the bounds.
+    #[doc(hidden)]
+    pub fn count(
+        &self,
+        lower: Bound<&[u8]>,
+        upper: Bound<&[u8]>,
+    ) -> Result<(u64, u64), StorageError> {
+        let Some(node) = self.node()? else { return Ok((0, 0)) };
+        let below = |key, or_equal| lookup::count_below(self.pager(), node, key, or_equal);
 
         let skipped = match lower {
-            Bound::Unbounded => 0,
+            Bound::Unbounded => (0, 0),
             Bound::Included(key) => below(key, false)?,
             Bound::Excluded(key) => below(key, true)?,
         };
         let upto = match upper {
-            Bound::Unbounded => self.live(),
+            Bound::Unbounded => (self.len(), self.live()),
             Bound::Included(key) => below(key, true)?,
             Bound::Excluded(key) => below(key, false)?,
         };
-        Ok(upto.saturating_sub(skipped))
+        Ok((upto.0.saturating_sub(skipped.0), upto.1.saturating_sub(skipped.1)))
     }
 
     /// Like `get`, but also caches the nodes with which a removal of `key` might merge.

@@ -6,9 +6,9 @@
 use super::KeyspacesService;
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::stream_rights::{Right, StreamRight};
-use crate::api::responses::step_stream::unfold;
 use crate::api::services::access::{KeyspaceAccess, MayLag};
 use crate::api::services::watch::large_events::interrupted;
+use crate::api::step_stream::unfold;
 use crate::member::WatchStream;
 use crate::member::long_reads::slice_steps;
 use crate::member::stored_events::StoredEvents;

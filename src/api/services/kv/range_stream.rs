@@ -1,9 +1,9 @@
 //! `KV.RangeStream` from etcd 3.7: streams a range in chunks that all reflect one revision, so that
 //! neither side has to hold the whole result.
 
+use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::responses::chunk_stream::{NextChunk, suspendable_chunk_stream};
-use crate::api::responses::range_reads::Paused;
-use crate::api::responses::range_reads::STEP_BYTES;
+use crate::api::responses::range_reads::{Paused, STEP_BYTES, permit};
 use crate::api::services::common::header;
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, ResponseTimeouts, slice_steps};
@@ -52,6 +52,7 @@ struct Chunker {
     /// The permit that counts this stream against the limit on concurrent long reads. It is
     /// released if the stream is suspended because the client has stopped reading.
     permit: Option<ReadPermit>,
+    client: Option<InFlight>,
     /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,
     bytes: usize,
@@ -83,10 +84,15 @@ impl Chunker {
 }
 
 /// Returns the stream of response messages for `read`.
-pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamResponse> {
+pub fn stream(
+    node: &NodeHandle,
+    client: Option<InFlight>,
+    read: RangeRead,
+) -> BoxStream<pb::RangeStreamResponse> {
     let chunker = Chunker {
         header: Some(header(node, read.revision())),
         permit: None,
+        client,
         kvs: Vec::new(),
         bytes: 0,
         keys: FIRST_CHUNK_KEYS,
@@ -119,7 +125,7 @@ async fn next(
     let read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
     if chunker.permit.is_none() {
-        chunker.permit = Some(node.acquire_read_permit().await?);
+        chunker.permit = Some(permit(&node, chunker.client.as_ref()).await?);
     }
 
     let mut slot = Some((read, chunker));

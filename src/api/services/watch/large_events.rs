@@ -7,13 +7,13 @@
 use crate::member::stored_events::{EventSink, StoredEvents};
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use quorate_etcd_api::convert::key_value_to_proto;
-use quorate_etcd_api::encoding::{WatchFrame, entry_len};
+use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_etcd_api::encoding::{WatchFrame, event_len, pairs};
 use quorate_etcd_api::grpc::framing::Prefix;
+use quorate_kv::codec::key_value::Fields;
 use quorate_kv::mvcc::watch::{EventRefs, Picked};
 use quorate_kv::types::ApiError;
-use quorate_kv::types::reply::{Event, EventKind, KeyValue};
+use quorate_kv::types::reply::{Event, EventKind};
 use quorate_raft::buggify;
 use tonic::Status;
 
@@ -157,20 +157,6 @@ impl LargeEvents {
     }
 }
 
-/// Returns an event's key-value pairs with their field numbers.
-fn pairs(event: &Event, prev_kv: bool) -> impl Iterator<Item = (u32, &KeyValue)> {
-    let previous = event.prev_kv.as_ref().filter(|_| prev_kv);
-    [(2, &event.kv)].into_iter().chain(previous.map(|kv| (3, kv)))
-}
-
-/// Returns the encoded length of an event, without and with its field header.
-fn event_len(event: &Event, prev_kv: bool) -> (usize, usize) {
-    let kind = if event.kind == EventKind::Delete { 2 } else { 0 };
-    let len =
-        kind + pairs(event, prev_kv).map(|(_, kv)| entry_len(kv, kv.value.len())).sum::<usize>();
-    (len, 1 + encoded_len_varint(len as u64) + len)
-}
-
 /// Measures the events of one message. As in etcd, a single event may exceed the limit.
 struct Size {
     bytes: usize,
@@ -240,11 +226,7 @@ impl EventSink for Chunk {
         self.put_field(11, LengthDelimited, inner as u64);
         self.put_field(1, Varint, u64::from(event.kind == EventKind::Delete));
         for (tag, kv) in pairs(event, self.prev_kv) {
-            self.put_field(
-                tag,
-                LengthDelimited,
-                key_value_to_proto(kv.clone()).encoded_len() as u64,
-            );
+            self.put_field(tag, LengthDelimited, Fields::from(kv).encoded_len() as u64);
             self.put_field(1, LengthDelimited, kv.key.len() as u64);
             self.put(&kv.key);
             self.put_field(2, Varint, kv.create_revision as u64);
@@ -268,6 +250,7 @@ mod tests {
     use super::*;
     use quorate_etcd_api::encoding::{Encodings, split};
     use quorate_kv::types::LeaseId;
+    use quorate_kv::types::reply::KeyValue;
 
     #[tokio::test]
     async fn the_chunks_add_up_to_the_buffered_encoding() {

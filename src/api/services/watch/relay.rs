@@ -10,8 +10,8 @@ mod watchers;
 
 use super::resume::Resume;
 use crate::api::relay_channels::connection_lost_status;
-use crate::api::responses::step_stream::unfold;
 use crate::api::routing::detour::Detour;
+use crate::api::step_stream::unfold;
 use crate::member::LEADERLESS_ELECTIONS;
 use crate::member::logins::Login;
 use crate::member::time_slice::TimeSlice;
@@ -20,13 +20,16 @@ use futures_util::stream::{SelectAll, StreamExt as _, select_all};
 use http_body::{Body as _, Frame};
 use messages::{Messages, RequestBody, framed};
 use quorate_engine::io::{Mono, biased_select, until};
+use quorate_engine::runtime::shared::lock;
 use quorate_etcd_api::encoding::WatchFrame;
 use quorate_etcd_api::grpc::raw_chunks::RawChunks;
-use quorate_etcd_api::grpc::server::Incoming;
+use quorate_etcd_api::grpc::server::{Incoming, Pending};
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use quorate_kv::types::{ApiError, NodeId};
 use std::future::{pending, poll_fn};
+use std::ops::ControlFlow;
 use std::pin::Pin;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::body::Body;
@@ -52,22 +55,49 @@ pub(crate) async fn serve(
     Incoming { request, message_bytes_max }.bidi_stream(&|request| Box::pin(open(request))).await
 }
 
+/// Like `serve`, while this member's list of keyspaces may be outdated. Returns the request unless another
+/// member confirms that the keyspace's name still means the same group.
+pub(crate) async fn serve_if_confirmed(
+    request: http::Request<Body>,
+    message_bytes_max: usize,
+) -> ControlFlow<http::Response<Body>, http::Request<Body>> {
+    let detour: &Detour = request.extensions().get().expect("the caller has added it");
+    let Some(member) = detour.substitute() else { return ControlFlow::Continue(request) };
+
+    let mut relay = Relay::new(detour.clone(), None, Watchers::default());
+    if relay.move_to(member, true).await.is_err() {
+        return ControlFlow::Continue(request);
+    }
+
+    let relay = Mutex::new(Some(relay));
+    let method = |request| -> Pending<'_, _> {
+        let relay = lock(&relay).take().expect("a method is called once");
+        Box::pin(std::future::ready(Ok(respond(relay, request))))
+    };
+    ControlFlow::Break(Incoming { request, message_bytes_max }.bidi_stream(&method).await)
+}
+
 async fn open(
     mut request: Request<Streaming<pb::WatchRequest>>,
 ) -> Result<Response<BoxStream<WatchFrame>>, Status> {
     let detour = request.extensions_mut().remove().expect("the caller has added it");
-    let chunks = request.extensions_mut().remove().expect("a bidirectional stream has them");
-
     let mut relay = Relay::new(detour, None, Watchers::default());
-    let feed = relay.open(relay.wanted_member(), true).await?;
-    relay.feed = Some(feed);
+    relay.move_to(relay.wanted_member(), true).await?;
+    Ok(respond(relay, request))
+}
+
+fn respond(
+    relay: Relay,
+    mut request: Request<Streaming<pb::WatchRequest>>,
+) -> Response<BoxStream<WatchFrame>> {
+    let chunks = request.extensions_mut().remove().expect("a bidirectional stream has them");
 
     let state = Some((relay, select_all([request.into_inner()]), chunks));
     let step = |state: Option<(Relay, Requests, RawChunks)>| async move {
         let (relay, requests, chunks) = state?;
         Some((Err(relay.run(requests, chunks).await), None))
     };
-    Ok(Response::new(Box::pin(unfold(state, step))))
+    Response::new(Box::pin(unfold(state, step)))
 }
 
 pub(super) struct Relay {

@@ -239,6 +239,10 @@ impl Inspection<'_> {
     /// Checks the entries that the core appends to a log.
     fn check_record<M: StateMachine>(&mut self, core: &Core<M>, record: &Record) -> Checked {
         let &Record::Append { group, ref entries } = record else { return Ok(()) };
+        // A replica that this step has dropped no longer shows what it applied before it appended.
+        if core.status(group).is_none() {
+            self.checkers.safety.changes.on_dropped(self.monitors.node, group);
+        }
         self.checkers.safety.on_append(self.monitors.node, group, entries)?;
 
         let mut changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);

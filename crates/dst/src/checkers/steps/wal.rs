@@ -11,7 +11,6 @@ use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::types::LogIndex;
 use quorate_engine::workers::wal::{Maintenance, WalJob, WalWorker};
 use quorate_storage::wal::{Record, Wal};
-use std::path::PathBuf;
 
 /// Reading the WAL is slow. Of the syncs that give no reason for it, one in this many is checked.
 const SYNCS_ONE_IN: u64 = 256;

@@ -48,6 +48,11 @@ impl Changes {
         Ok(())
     }
 
+    /// Forgets the log of a replica that is being dropped.
+    pub fn on_dropped(&mut self, node: NodeId, group: GroupId) {
+        self.logs.remove(&(node, group));
+    }
+
     /// Returns whether the log of some member has a configuration change after index `applied`.
     /// Only the members that `counts` selects are considered.
     pub fn is_open(

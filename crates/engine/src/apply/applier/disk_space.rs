@@ -106,9 +106,6 @@ impl<M: StateMachine> Applier<M> {
         }
 
         let is_short = self.space.is_short();
-        if is_short {
-            self.groups.all_loaded().for_each(|state| M::Extension::release_views(&state.machine));
-        }
         let trees = self.checkpoint_trees()?;
         if self.is_frozen() {
             return Ok(CheckpointAttempt::Postponed);

@@ -105,6 +105,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         self.review_shrinking(now_ms);
         let outcome = self.applier.finish_checkpoint(done)?;
+        self.schedule.age.checkpoint_wrote(now_ms, done.written_bytes, self.bounds.idle_ms);
         self.schedule.ended(now_ms);
         self.background.note_busy(now_ms);
         self.begin_turns(now_ms);

@@ -1,6 +1,6 @@
 //! Compresses a write's values once, before it is proposed, instead of on every replica.
 
-use super::{compress, decompress};
+use super::{Codec, Frame};
 use crate::types::Command;
 use crate::types::compressed::LoggedValue;
 use crate::types::limits::COMPRESSION_STEP_BYTES;
@@ -8,13 +8,18 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::varint::{put_varint, varint_len};
 
 /// Compresses the values of one write in steps.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Compressor {
+    codec: Codec,
     /// The frame of each value so far, or `None` if the value is logged as it is.
     frames: Vec<Option<Vec<u8>>>,
 }
 
 impl Compressor {
+    pub fn new(codec: Codec) -> Compressor {
+        Compressor { codec, frames: Vec::new() }
+    }
+
     /// Compresses about `COMPRESSION_STEP_BYTES` more of `write`, but only whole values. After the last
     /// one it returns true, and replaces `write` with a `Command::Compressed` if that is shorter.
     ///
@@ -31,7 +36,7 @@ impl Compressor {
             }
 
             step_bytes += value.len();
-            self.frames.push(compress(value));
+            self.frames.push(self.codec.compress(value));
             true
         });
 
@@ -69,7 +74,7 @@ impl Compressor {
 }
 
 impl Command {
-    /// Returns whether every frame in this command yields a value of its stated length.
+    /// Returns whether every frame in this command yields a value of its stated length and checksum.
     pub fn has_valid_frames(&self) -> bool {
         let Command::Compressed(write) = self else { return true };
         write.all_values(|logged| original(logged).is_some())
@@ -99,5 +104,8 @@ fn original(logged: &Bytes) -> Option<Bytes> {
     if !value.is_frame() {
         return Some(logged.slice_ref(value.body));
     }
-    decompress(value.body, value.original_len).map(Bytes::from)
+
+    let frame = Frame::new(value.body, value.original_len)?;
+    let original = frame.decompress()?;
+    frame.stated_crc().is_none_or(|crc| crc == crc32c::crc32c(&original)).then(|| original.into())
 }

@@ -7,6 +7,7 @@ use crate::codec::command::{decode_proposal, encode_request};
 use crate::types::limits::{COMPRESSED_COMMAND_BYTES_MAX, COMPRESSION_STEP_BYTES, EXPANSION_MAX};
 use crate::types::{AnyCommand, RequestId, summary};
 use quorate_engine::codec::varint::put_varint;
+use quorate_engine::types::version::ClusterVersion;
 
 const ID: RequestId = RequestId { origin: 1, seq: 2 };
 
@@ -15,8 +16,12 @@ fn text(number: usize) -> String {
 }
 
 fn compress(command: &Command, request_bytes_max: usize) -> Command {
+    compress_with(Codec::Lz4, command, request_bytes_max)
+}
+
+fn compress_with(codec: Codec, command: &Command, request_bytes_max: usize) -> Command {
     let mut request = Request::from(command.clone());
-    request.compress(request_bytes_max);
+    request.compress(codec, request_bytes_max);
     request.command
 }
 
@@ -54,7 +59,7 @@ fn large_txn() -> Command {
 #[test]
 fn a_large_write_is_compressed_in_steps() {
     let mut write = large_txn();
-    let mut compressor = Compressor::default();
+    let mut compressor = Compressor::new(Codec::Lz4);
 
     for _ in 1..25 {
         assert!(!compressor.advance(&mut write));
@@ -81,6 +86,7 @@ fn a_large_compressed_txn_is_applied_in_as_many_steps() {
 fn an_unwatched_large_value_is_counted_but_not_decompressed() {
     let mut fixture = Fixture::new();
     fixture.keyspace.count_saved_bytes();
+    fixture.keyspace.allow_codec(Codec::Lz4);
     fixture.keyspace.set_watched(false);
 
     let applied = fixture.apply(&compress(&put("a", &"x".repeat(1 << 20)), usize::MAX));
@@ -101,15 +107,23 @@ fn a_command_takes_bytes_in_proportion_to_what_it_expands_to() {
 #[test]
 fn a_compressed_write_has_the_same_results_and_records() {
     // A replica may apply such a write before it has learned the cluster version.
-    for stores_compressed in [true, false] {
+    for (stored_as, logged_as) in [
+        (None, Codec::Zstd),
+        (None, Codec::Lz4),
+        (Some(Codec::Zstd), Codec::Zstd),
+        (Some(Codec::Zstd), Codec::Lz4),
+        (Some(Codec::Lz4), Codec::Lz4),
+    ] {
         let [mut plain, mut logged] = [(); 2].map(|()| Fixture::new());
-        if stores_compressed {
-            plain.keyspace.count_saved_bytes();
-            logged.keyspace.count_saved_bytes();
+        if let Some(codec) = stored_as {
+            for keyspace in [&mut plain.keyspace, &mut logged.keyspace] {
+                keyspace.count_saved_bytes();
+                keyspace.allow_codec(codec);
+            }
         }
 
         for write in writes() {
-            let compressed = through_log(&compress(&write, usize::MAX)).unwrap();
+            let compressed = through_log(&compress_with(logged_as, &write, usize::MAX)).unwrap();
             assert!(matches!(compressed, Command::Compressed(_)) && compressed.has_valid_frames());
             assert_eq!(logged.apply(&compressed), plain.apply(&write));
 
@@ -127,6 +141,26 @@ fn a_compressed_write_has_the_same_results_and_records() {
         assert_eq!(logged.hash_kv(0).unwrap(), plain.hash_kv(0).unwrap());
         assert_eq!(logged.uncompressed_bytes(), plain.uncompressed_bytes());
     }
+}
+
+#[test]
+fn only_a_write_in_lz4_needs_cluster_version_6() {
+    let version = |codec| compress_with(codec, &put("a", &text(1)), usize::MAX).min_version();
+    assert_eq!([Codec::Zstd, Codec::Lz4].map(version), [ClusterVersion::V5, ClusterVersion::V6]);
+}
+
+#[test]
+fn a_frame_that_states_a_wrong_checksum_is_invalid() {
+    let Command::Compressed(mut write) = compress(&put("a", &text(1)), usize::MAX) else {
+        panic!()
+    };
+    let Command::Put(PutRequest { value, .. }) = &mut *write else { panic!() };
+
+    // The checksum follows the length, which takes two bytes, and the tag.
+    let mut changed = value.to_vec();
+    changed[3] ^= 1;
+    *value = changed.into();
+    assert!(!Command::Compressed(write).has_valid_frames());
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn assert_same_answers(a: &mut Fixture, b: &mut Fixture) {
         let view = fixture.keyspace.view();
         let (mut read, mut key, mut rows) = (view.read_history().unwrap(), Vec::new(), Vec::new());
         while let Some(value) = read.next(&mut key).unwrap() {
-            value.put(&mut rows);
+            value.put(&mut rows).unwrap();
         }
         let feed = view.feed(0, i64::MAX, usize::MAX, usize::MAX, true, &mut |_| true).unwrap();
         (rows, feed, view.hash_kv(0).unwrap(), fixture.keyspace.state_hash())
@@ -56,6 +56,22 @@ fn compression_saves_space_and_changes_no_answer() {
     compressed.reopen();
     assert!(compressed.keyspace.bytes() * 4 < plain.keyspace.bytes());
     assert_same_answers(&mut plain, &mut compressed);
+}
+
+#[test]
+fn values_of_both_codecs_stay_side_by_side() {
+    let (mut plain, mut mixed) = (Fixture::new(), Fixture::new());
+    mixed.keyspace.count_saved_bytes();
+    write(&mut plain, 0..4);
+    write(&mut mixed, 0..2);
+    let old = stored(&mixed);
+
+    mixed.keyspace.allow_codec(Codec::Lz4);
+    write(&mut mixed, 2..4);
+    mixed.reopen();
+    assert_eq!(mixed.keyspace.codec(), Codec::Lz4);
+    assert!(stored(&mixed).starts_with(&old));
+    assert_same_answers(&mut plain, &mut mixed);
 }
 
 #[test]

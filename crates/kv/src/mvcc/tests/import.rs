@@ -49,7 +49,7 @@ pub(super) fn random_history(draws: &mut Prng) -> Fixture {
 pub(super) fn versions(of: &Keyspace) -> Vec<Version> {
     let mut cursor = of.by_rev.view().cursor();
     cursor.seek_first().unwrap();
-    let version = |(_, value, _)| {
+    let version = |(_, value, _): (Bytes, Bytes, bool)| {
         let record = Record::decode(value).unwrap();
         let Record { revision, create, version, lease, .. } = record;
         let value = record.value().unwrap().filter(|_| !record.tombstone());

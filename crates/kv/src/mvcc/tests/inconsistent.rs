@@ -65,7 +65,8 @@ fn a_record_under_another_revision() {
 #[test]
 fn a_record_that_is_its_own_ancestor() {
     // Flags, revision 5.1, create revision, version, depth, one ancestor, and the key.
-    let record = |ancestor_sub: u8| vec![0, 5, 1, 5, 1, 2, 1, 0, ancestor_sub, 1, b'a'].into();
+    let record =
+        |ancestor_sub: u8| Bytes::from(vec![0, 5, 1, 5, 1, 2, 1, 0, ancestor_sub, 1, b'a']);
     assert_eq!(Record::decode(record(0)).unwrap().parent(), Some(Revision::new(5, 0)));
     assert!(Record::decode(record(1)).is_err());
 }

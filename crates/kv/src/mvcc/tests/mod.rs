@@ -161,7 +161,7 @@ pub(super) fn range_in_slices(
         let totals = loop {
             let totals = read.advance(&mut { steps }, &mut |found| {
                 kvs.push(found.key_value()?);
-                lengths.push(found.without_value()?.1);
+                lengths.push(found.fields()?.value_len);
                 Ok(1)
             })?;
             if totals.is_some() || (breaks_off && kvs.len() == 2) {

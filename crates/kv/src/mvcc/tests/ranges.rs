@@ -1,4 +1,4 @@
-//! Tests of range reads, and of the old tree roots that are kept for paginated lists (`Pins`).
+//! Tests of range reads.
 
 use super::*;
 use crate::types::command::{SortOrder, SortTarget};
@@ -98,29 +98,48 @@ fn keys_only_keeps_the_rest() {
     }
 }
 
+/// Returns a read's totals, and the steps that it takes.
+fn totals_and_steps(fixture: &Fixture, request: RangeRequest) -> (Totals, usize) {
+    let mut steps = usize::MAX;
+    let mut read = fixture.keyspace.view().read(request).unwrap();
+    let totals = read.advance(&mut steps, &mut |_| Ok(0)).unwrap().unwrap();
+    (totals, usize::MAX - steps)
+}
+
 #[test]
-fn a_paged_list_pins_its_root_for_a_while() {
+fn a_page_at_an_old_revision_does_not_walk_the_rest_of_the_range() {
+    let name = |n: i64| format!("k{n:04}");
+    // Few changes are undone one by one. After many, a count follows from an earlier page's.
+    for changes in [10, 2_000] {
+        let mut fixture = Fixture::new();
+        (0..2_000).for_each(|n| _ = fixture.put(&name(n), "v"));
+        let revision = fixture.keyspace.revision();
+        for n in 0..changes {
+            fixture.delete(&name(n * 7 % 2_000));
+            fixture.put(&name(n * 13 % 3_000), "w");
+        }
+
+        // Other members serve two of every three pages.
+        for first in (0..1_500).step_by(30) {
+            let range = range(&name(first), "\0");
+            let page = RangeRequest { range, limit: 10, revision, ..all() };
+            let (totals, steps) = totals_and_steps(&fixture, page);
+            assert_eq!((totals.count, totals.more), (2_000 - first, true));
+            assert!(first == 0 || steps < 400, "{steps} steps after {changes} changes");
+        }
+    }
+}
+
+#[test]
+fn deleted_keys_are_not_visited() {
     let mut fixture = Fixture::new();
-    for n in 0..50 {
-        fixture.put(&format!("k{n:02}"), "v");
+    (0..2_000).for_each(|n| _ = fixture.put(&format!("k{n:04}"), "v"));
+    (0..2_000).filter(|n| *n != 1_000).for_each(|n| _ = fixture.delete(&format!("k{n:04}")));
+
+    for sort_order in [SortOrder::Ascend, SortOrder::Descend] {
+        let (totals, steps) = totals_and_steps(&fixture, RangeRequest { sort_order, ..all() });
+        assert!(totals.count == 1 && steps < 10, "{totals:?} in {steps} steps");
     }
-    let at = fixture.keyspace.revision();
-    let page = fixture.range(RangeRequest { limit: 10, ..all() });
-    assert!(page.more);
-    assert_eq!(fixture.keyspace.pins.len(), 1);
-    for n in 0..50 {
-        fixture.put(&format!("k{n:02}"), "w");
-        fixture.delete(&format!("k{:02}", (n + 7) % 50));
-    }
-    let next = RangeRequest { range: range("k10", "\0"), limit: 10, revision: at, ..all() };
-    let pinned = fixture.range(next.clone());
-    assert_eq!((pinned.count, pinned.more, pinned.kvs.len()), (40, true, 10));
-    for n in 0..4200 {
-        fixture.put("other", &n.to_string());
-    }
-    let unpinned = fixture.range(next);
-    assert_eq!(fixture.keyspace.pins.len(), 0);
-    assert_eq!(pinned, unpinned);
 }
 
 #[test]

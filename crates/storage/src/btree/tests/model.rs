@@ -139,6 +139,7 @@ fn run(ops: Vec<Op>, shape: Shape) {
                     assert_eq!(found, live_between(&model, lower, upper));
                     check_range(&view, &model, (lower, upper));
                 }
+                check_live_walks(&view, &model, &a);
                 if a < b {
                     check_range(&view, &model, (Bound::Excluded(&a), Bound::Excluded(&b)));
                     let (lower, upper) = (Bound::Excluded(&a[..]), Bound::Excluded(&b[..]));
@@ -201,5 +202,25 @@ proptest! {
     #[test]
     fn a_tree_is_a_map(ops in prop::collection::vec(op(), 1..300)) {
         run(ops, Shape::DEFAULT);
+    }
+}
+
+/// Checks the walks over the live entries on each side of `from`, and the count of all entries.
+fn check_live_walks(view: &View, model: &Model, from: &[u8]) {
+    use crate::btree::{Direction, Visit};
+
+    let (before, after): (Vec<_>, Vec<_>) = model.iter().partition(|(key, _)| key[..] < *from);
+    assert_eq!(view.count(Bound::Included(from), Bound::Unbounded).unwrap().0, after.len() as u64);
+
+    let before = Vec::from_iter(before.into_iter().rev());
+    for (way, ahead) in [(Direction::Forward, after), (Direction::Backward, before)] {
+        let mut cursor = view.cursor();
+        cursor.seek(from).unwrap();
+        let mut step = || cursor.step(way, Visit::Live).unwrap().map(|entry| entry.key.to_vec());
+
+        for (key, _) in ahead.iter().filter(|(_, (_, live))| *live) {
+            assert_eq!(step().as_ref(), Some(*key));
+        }
+        assert_eq!(step(), None);
     }
 }

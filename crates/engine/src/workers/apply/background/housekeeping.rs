@@ -18,7 +18,9 @@ impl<M: StateMachine> ApplyWorker<M> {
     ) -> Result<(), StorageError> {
         self.background.note_busy(now_ms);
         self.changes.shrink_to_fit();
-        if self.schedule.has_interval_ended(now_ms) {
+
+        // Entries that wait have a checkpoint of their own coming, which a trickle of writes must not hasten.
+        if self.schedule.has_interval_ended(now_ms) && self.behind_since_ms().is_none() {
             self.applier.request_checkpoint();
         }
 
