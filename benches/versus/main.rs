@@ -42,7 +42,6 @@ mod threads;
 mod throughput;
 mod tls;
 mod updates;
-mod watch;
 
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
@@ -75,9 +74,6 @@ struct Options {
     /// Also run the 100-client cases over TLS.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     tls: bool,
-    /// Run the watch cases.
-    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
-    watch: bool,
     /// Number of keys for the large-store cases. 0 skips them.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
@@ -273,9 +269,6 @@ async fn run(options: &Options) -> bool {
         if options.tls {
             throughput::run(options, members, &[100], true).await;
         }
-    }
-    if options.watch {
-        watch::run(options).await;
     }
     if options.keys > 0 {
         large::run(options).await;
