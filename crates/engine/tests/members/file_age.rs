@@ -57,6 +57,9 @@ fn under_heavy_load_checkpoints_are_rarer_and_the_file_is_less_than_5_seconds_be
 #[test]
 fn a_lasting_trickle_gets_few_checkpoints_and_a_lone_write_a_prompt_one() {
     let (mut cluster, id) = Cluster::led(1, 1, |_| {});
+    // The checkpoints of a tiny store write too little to count as sparse.
+    greatest_age(&mut cluster, id, 1, 10, 3_000);
+
     let mut trickle = |seconds| {
         let before = cluster.applier(id).checkpoints();
         for _ in 0..seconds {
