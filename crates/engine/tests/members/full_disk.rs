@@ -40,6 +40,9 @@ fn a_snapshot_that_does_not_fit_is_fetched_when_there_is_room() {
     put_keys(&mut cluster, leader, 100);
     cluster.crash(full);
     put_keys(&mut cluster, leader, 4_000);
+    // The log is trimmed up to the older of two checkpoints, and that of so many entries takes its time.
+    cluster
+        .run_until("a checkpoint", 5_000, |it| it.member(leader).state.behind_since_ms().is_none());
     put_keys(&mut cluster, leader, 100);
     cluster.fill(full, RESERVE);
     cluster.start(full);
