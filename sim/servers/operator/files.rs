@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub const STORE: &str = "/data/member/snap/db";
-/// Maximum age of the data in a member's store file. It is the checkpoint interval (one second)
-/// plus the time by which a replica may lag behind the leader.
-const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
+/// Maximum age of the data in a member's store file. It is what docs/recovery/store-file.md promises under
+/// lasting writes, plus the time by which a replica may lag behind the leader.
+const STORE_AGE_US_MAX: u64 = 5 * SECOND + REPLICA_LAG_US_MAX;
 pub const REPLICA_LAG_US_MAX: u64 = 500 * MS;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
 
@@ -99,8 +99,8 @@ impl Operator {
 
     /// Copies the store file a chunk at a time while the member writes to it, as `cp` does.
     pub(super) async fn copy_store_file(&mut self) {
-        self.world.sleep_us(STORE_AGE_US_MAX).await;
-        let from_us = self.now_us() - STORE_AGE_US_MAX;
+        self.world.sleep_us(SECOND + REPLICA_LAG_US_MAX).await;
+        let from_us = self.now_us().saturating_sub(STORE_AGE_US_MAX);
         let disk = self.disk(self.client.any_host());
         let file =
             Disk::open(&disk, Path::new(STORE), OpenMode::Read).expect("a member has a store");
