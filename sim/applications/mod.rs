@@ -1,6 +1,11 @@
 //! The `applications` tier: the engine's features for other state machines than etcd's. A job queue and
 //! a store of its own each use sessions, time, the stream of commands and, in half of the seeds, an upgrade.
+//! In one seed of eight, groups send each other commands instead.
 
+#[path = "../../examples/src/bin/accounts/machine.rs"]
+mod accounts;
+#[path = "../../examples/tests/node/forwarder.rs"]
+mod forwarder;
 #[expect(dead_code, reason = "the planted bugs are for the tests of `Simulation`")]
 #[path = "../../examples/tests/node/ledger.rs"]
 pub mod ledger;
@@ -11,6 +16,8 @@ pub mod ledger;
 )]
 #[path = "../../examples/tests/node/queue.rs"]
 mod queue;
+#[path = "../../examples/tests/node/simulated_accounts.rs"]
+mod simulated_accounts;
 mod timed_ledger;
 
 use queue::v2::{Command, Queue};
@@ -32,8 +39,14 @@ fn is_upgraded(job: &Job) -> bool {
     job.seed.number & 2 == 2
 }
 
+fn has_messages(job: &Job) -> bool {
+    job.seed.number % 16 >= 14
+}
+
 pub fn run(job: &Job) -> Outcome {
     match (has_store(job), is_upgraded(job)) {
+        (false, _) if has_messages(job) => simulated_accounts::simulation::<false>().run_job(job),
+        (true, _) if has_messages(job) => forwarder::simulation().run_job(job),
         (false, false) => queue().run_job(job),
         (false, true) => {
             let state = |view: &MemoryView<v1::Queue>| view.read(|queue| jobs(queue, None));
@@ -45,6 +58,14 @@ pub fn run(job: &Job) -> Outcome {
 }
 
 pub fn describe_plan(job: &Job) -> Result<String, String> {
+    if has_messages(job) {
+        let plan = match has_store(job) {
+            true => forwarder::simulation().describe_plan(job),
+            false => simulated_accounts::simulation::<false>().describe_plan(job),
+        };
+        return Ok(format!("messages, own store {} {}", has_store(job), plan?));
+    }
+
     let plan =
         if has_store(job) { ledger::<1>().describe_plan(job) } else { queue().describe_plan(job) };
     Ok(format!("own store {} upgrade {} {}", has_store(job), is_upgraded(job), plan?))

@@ -178,31 +178,12 @@ impl NodeHandle {
 
     /// Returns whether `member` is this member or a connected peer.
     pub fn reaches(&self, member: NodeId) -> bool {
-        member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
+        self.shared.reaches(member)
     }
 
     /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
-        let stays = |id| self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(id));
-        let is_up = |id| self.reaches(id) && stays(id);
-        let verdicts = self.shared.adverse_verdicts();
-        let works = |id| is_up(id) && verdicts.as_ref().is_none_or(|it| it.works(id));
-        let serves = |id| is_up(id) && verdicts.as_ref().is_none_or(|it| it.serves(id, group));
-        let is_fit =
-            |id| serves(id) && verdicts.as_ref().is_none_or(|it| !it.impaired_peers.contains(&id));
-
-        // Each choice falls back on any host, so the next, wider one is tried if that has happened.
-        let state = self.cluster_state();
-        let choose = |accepts: &dyn Fn(NodeId) -> bool| {
-            state.catalogue.home_for(group, self.shared.node, accepts)
-        };
-        let best = choose(&is_fit)?;
-        if is_fit(best) {
-            return Some(best);
-        }
-        let among =
-            |accepts: &dyn Fn(NodeId) -> bool| choose(accepts).filter(|host| accepts(*host));
-        among(&serves).or_else(|| among(&works)).or_else(|| choose(&is_up))
+        self.shared.host_of(group)
     }
 
     /// Returns whether the group exists, and is neither suspended nor being loaded or deleted.

@@ -6,48 +6,11 @@
 
 use super::{GroupSlot, NodeHandle};
 use quorate_engine::io::{Mono, until};
+pub(crate) use quorate_engine::runtime::shared::routing::Outage;
 use quorate_engine::types::health::{Resource, Symptom};
-use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
-
-/// Why a member cannot serve a keyspace's writes and linearizable reads, although another may.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outage {
-    NoLeader,
-    /// The leader, or the member to which the requests are forwarded, does not get them.
-    CutOff,
-    /// It has not caught up since its start.
-    CatchingUp,
-    /// Its applying does not keep up with the commit index.
-    Behind,
-    /// Its disk hangs, or is about to stop its applying.
-    Disk,
-}
-
-impl Outage {
-    /// The value of the `cause` label in metrics.
-    pub fn label(self) -> &'static str {
-        match self {
-            Outage::NoLeader => "no_leader",
-            Outage::CutOff => "cut_off",
-            Outage::CatchingUp => "catching_up",
-            Outage::Behind => "behind",
-            Outage::Disk => "disk",
-        }
-    }
-
-    pub fn reason(self) -> &'static str {
-        match self {
-            Outage::NoLeader => "it has no leader",
-            Outage::CutOff => "it is cut off from other members",
-            Outage::CatchingUp => "it is catching up",
-            Outage::Behind => "it does not keep up with the other members' writes",
-            Outage::Disk => "its disk does not keep up",
-        }
-    }
-}
 
 /// The newest state of a keyspace that this member has passed on from another. Its own replica must reach
 /// that before it serves again, or a client would see the keyspace go back in time.
@@ -77,17 +40,8 @@ pub(super) fn is_behind_relayed(slot: &GroupSlot) -> bool {
 impl NodeHandle {
     /// Returns why this member cannot serve the keyspace at this moment.
     pub(crate) fn outage(&self) -> Option<Outage> {
-        let leader = self.slot.leader();
-        if leader.is_none() {
-            return Some(Outage::NoLeader);
-        }
-
-        match self.shared.adverse_verdicts() {
-            Some(it) if it.silent_peers.contains(&leader) => Some(Outage::CutOff),
-            Some(it) if it.blocking_disk.is_some() => Some(Outage::Disk),
-            Some(it) if it.lagging.contains(&self.group()) => Some(Outage::Behind),
-            _ => (!self.is_current()).then_some(Outage::CatchingUp),
-        }
+        let outage = self.shared.outage(self.group(), self.slot.leader());
+        outage.or_else(|| (!self.is_current()).then_some(Outage::CatchingUp))
     }
 
     /// Like `outage`, but ignores what may be an ordinary election.
@@ -112,50 +66,24 @@ impl NodeHandle {
         self.now().since(Mono(self.slot.status.leader_lost_at.load(Ordering::Acquire)))
     }
 
-    /// Returns the voters that have a replica of the group.
-    fn voters_of(&self, group: GroupId) -> Vec<NodeId> {
-        let cluster = self.cluster_state();
-        let homes = cluster.catalogue.placement(group).map(|placement| &placement.homes);
-        let voters = cluster.voters().map(|voter| voter.id);
-        voters.filter(|id| homes.is_none_or(|homes| homes.contains(id))).collect()
-    }
-
-    /// Returns whether messages get through between this member and `member`, in both directions.
     pub(crate) fn is_heard(&self, member: NodeId) -> bool {
-        let is_silent =
-            self.shared.adverse_verdicts().is_some_and(|it| it.silent_peers.contains(&member));
-        self.reaches(member) && !is_silent
+        self.shared.is_heard(member)
     }
 
-    /// Returns whether `peer` is reached, stays, and says that it can serve the group.
     pub(crate) fn is_served_by(&self, group: GroupId, peer: NodeId) -> bool {
-        let stays = self.shared.streams.get().is_some_and(|streams| !streams.is_stopping(peer));
-        let serves = self.shared.adverse_verdicts().is_none_or(|it| it.serves(peer, group));
-        peer != self.member_id() && self.reaches(peer) && stays && serves
+        self.shared.is_served_by(group, peer)
     }
 
     /// Returns the best other member to serve this keyspace's clients.
     pub(crate) fn substitute(&self) -> Option<NodeId> {
-        // Before that version, no member says what it can serve. A tunnel needs a published directory ID.
-        let cluster = self.cluster_state();
-        let own = cluster.members.get(&self.member_id())?;
-        if cluster.version < ClusterVersion::V6
-            || own.incarnation.is_none()
-            || self.is_restricted_learner()
-        {
-            return None;
-        }
-
-        let (verdicts, leader) = (self.shared.verdicts(), self.slot.leader());
-        let voters = self.voters_of(self.group()).into_iter();
-        let able = voters.filter(|id| self.is_served_by(self.group(), *id));
-        able.min_by_key(|id| (verdicts.impaired_peers.contains(id), *id != leader))
+        let substitute = self.shared.substitute(self.group(), self.slot.leader(), &[]);
+        substitute.filter(|_| !self.is_restricted_learner())
     }
 
     /// Returns false if this member knows that no other can serve the group either: those that it hears say
     /// so, and the rest are no quorum.
     pub(crate) fn may_be_served_elsewhere(&self, group: GroupId) -> bool {
-        let voters = self.voters_of(group);
+        let voters = self.shared.voters_of(group);
         voters.iter().any(|id| self.is_served_by(group, *id))
             || voters.iter().filter(|id| !self.is_heard(**id)).count() > voters.len() / 2
     }
@@ -169,7 +97,7 @@ impl NodeHandle {
 
         verdicts.impairment == Some(Resource::Links)
             && verdicts.recurring.contains(&Symptom::LateMessage(self.slot.leader()))
-            && self.voters_of(self.group()).iter().any(is_better)
+            && self.shared.voters_of(self.group()).iter().any(is_better)
     }
 
     /// Returns whether this member keeps waiting for the CPU, unlike another one.

@@ -12,6 +12,7 @@ fn small_reserve(config: &mut BootConfig) {
 fn short_log(config: &mut BootConfig) {
     small_reserve(config);
     (config.core.trim.keep_entries, config.core.trim.step_entries) = (2, 1);
+    config.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
 }
 
 /// Returns a key that is about 1 kB long. Tombstones contain the key, so deleting such a key needs

@@ -17,6 +17,7 @@ fn damaged(places: &[usize]) -> (Cluster, Vec<String>) {
     let mut cluster = Cluster::settled(places.len(), 1, |it| {
         it.chunk_bytes = 10_000;
         (it.core.trim.keep_entries, it.core.trim.step_entries) = (2, 1);
+        it.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
     });
     cluster.run(1_000);
     let (ids, mut keys) = (cluster.ids(), Vec::new());

@@ -42,7 +42,7 @@ use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::sockets::SocketOptions;
 use quorate_engine::io::tasks::Threads;
 use quorate_engine::io::{BoxFuture, Io, UnsyncedDisk, biased_select, descriptors, tokio_backend};
-use quorate_engine::multiraft::host::TrimPolicy;
+use quorate_engine::multiraft::CatchUp;
 use quorate_engine::runtime::shared::ExitReason;
 use quorate_engine::types::url::Url;
 use quorate_storage::btree::StoreOptions;
@@ -303,11 +303,12 @@ pub fn startup_options(config: &Config) -> Options {
     core.election_ticks =
         u32::try_from(config.election_ms / config.heartbeat_ms.max(1)).unwrap_or(u32::MAX);
 
-    core.trim = TrimPolicy {
-        keep_entries: config.catchup_entries.min(config.snapshot_count),
-        keep_bytes: limits::TRIM_KEEP_BYTES,
-        step_entries: 1_000.min(config.snapshot_count.max(1)),
-    };
+    core.trim.keep_entries = config.catchup_entries.min(config.snapshot_count);
+    core.trim.step_entries = 1_000.min(config.snapshot_count.max(1));
+    // An operator who asks for fewer entries than the default wants a short log.
+    if core.trim.keep_entries < limits::TRIM_KEEP_ENTRIES {
+        core.trim.catch_up = CatchUp::Never;
+    }
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
     let memory = Memory::of_this_process();

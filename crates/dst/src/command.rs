@@ -2,7 +2,7 @@
 
 use crate::kit::difference::brief;
 use crate::kit::invariants::Violation;
-use quorate_engine::managed::{Command, Operation};
+use quorate_engine::managed::Command;
 use quorate_engine::{Bytes, decode, encode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::any::Any;
@@ -52,17 +52,7 @@ pub fn shown(command: &Command) -> impl Debug {
         let bytes = bytes.clone();
         fmt::from_fn(move |f| PRINTER.get()(&bytes, f))
     };
-    let operation = match command.operation {
-        Operation::Apply(ref command) => Operation::Apply(show(command)),
-        Operation::ApplyOnce { id, sequence, digest, ref command } => {
-            Operation::ApplyOnce { id, sequence, digest, command: show(command) }
-        }
-        Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
-        Operation::CloseSession { id } => Operation::CloseSession { id },
-        Operation::Advance => Operation::Advance,
-        Operation::Hash(step) => Operation::Hash(step),
-    };
-    Command { stamp: command.stamp, operation }
+    Command { stamp: command.stamp, operation: command.operation.map(show) }
 }
 
 pub fn describe(command: &Command) -> String {

@@ -2,6 +2,7 @@
 
 mod runs;
 
+use crate::command::Generated;
 use crate::job::{Job, Outcome};
 use crate::machine::binaries::Previous;
 use crate::machine::history;
@@ -25,6 +26,10 @@ pub struct Simulation<M: Machine, S, Q = (), A = ()> {
     types: PhantomData<fn(M, S, Q) -> A>,
 }
 
+fn sent_command<M: Machine>(bytes: &[u8]) -> M::Command {
+    quorate_engine::decode(bytes).expect("`Outbox::send` has decoded it")
+}
+
 impl<M: Machine, S, Q, A> Simulation<M, S, Q, A>
 where
     S: Debug + PartialEq + 'static,
@@ -44,11 +49,16 @@ where
             requests: workload.requests,
             machine_type: MachineType::of::<M>(),
             printer: crate::command::print::<M::Command>,
+            decode: |bytes| {
+                let command = sent_command::<M>(bytes);
+                Generated::new(M::command_version(&command), command)
+            },
             reply: |reply| {
                 Value::new(reply.downcast::<M::Reply>().expect("the reply is of `M`").into_inner())
             },
             state: Box::new(move |view| Value::new(state(typed(&**view)))),
             invariants: Vec::new(),
+            cluster_invariants: Vec::new(),
             model: None,
             shape: Shape::default(),
             seeds: runner::Seeds::Range(0..20),
@@ -68,6 +78,21 @@ where
     ) -> Self {
         let holds = Box::new(move |state: &Value| holds(state.get()));
         self.spec.invariants.push((name.to_owned(), holds));
+        self
+    }
+
+    /// Adds an invariant that all groups together must satisfy after every command. `holds` gets the state of
+    /// each group that the run has had, and the commands that groups have sent and their receivers have not applied.
+    pub fn cluster_invariant(
+        mut self,
+        name: &str,
+        holds: impl Fn(&[&S], &[M::Command]) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let holds = Box::new(move |states: &[&Value], commands: &[&[u8]]| {
+            let states = Vec::from_iter(states.iter().map(|state| state.get()));
+            holds(&states, &Vec::from_iter(commands.iter().map(|it| sent_command::<M>(it))))
+        });
+        self.spec.cluster_invariants.push((name.to_owned(), holds));
         self
     }
 

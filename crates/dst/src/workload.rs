@@ -30,9 +30,15 @@ pub struct Client {
     pub(crate) id: u64,
     pub(crate) sequence: u64,
     pub(crate) group: GroupId,
+    /// The number of initial groups.
+    pub(crate) groups: u64,
     pub(crate) rng: Prng,
     pub(crate) now_ms: u64,
     pub(crate) version: u32,
+}
+
+pub(crate) fn initial_name(group: GroupId) -> String {
+    if group == GroupId::ROOT { "default".into() } else { format!("group-{}", group.0) }
 }
 
 impl Client {
@@ -51,6 +57,12 @@ impl Client {
     /// Returns the group that the request goes to. Each group has its own state machine.
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    /// Returns the name of a random initial group, for a command that makes its group send another. The names
+    /// are `default`, `group-2`, `group-3` and so on.
+    pub fn any_group_name(&mut self) -> String {
+        initial_name(GroupId(self.rng.between(1, self.groups)))
     }
 
     /// Returns the simulated time, in milliseconds since the Unix epoch. The members' clocks may differ

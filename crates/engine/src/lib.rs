@@ -102,7 +102,7 @@ pub mod witness;
 pub mod workers;
 
 #[doc(hidden)]
-pub use machine::{backing, context};
+pub use machine::{backing, context, outbox};
 
 pub use bytes::Bytes;
 #[doc(inline)]
@@ -110,6 +110,8 @@ pub use io::File as StoreFile;
 #[doc(inline)]
 pub use machine::context::{Context, OpenContext, StoreDir};
 pub use machine::memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
+pub use machine::outbox::Outbox;
+pub use machine::routing::{Query, Routing};
 pub use machine::sessions::{SessionId, Sessions};
 pub use machine::store::{InStore, Records, Restorer, StoreError, StoreMachine};
 pub use machine::{ApplyContext, StateMachine};

@@ -1,6 +1,7 @@
 //! Commands that share a log entry.
 
 use crate::harness::*;
+use futures_util::FutureExt;
 use quorate_engine::{Group, InMemory, LoadError, LogIndex, MemoryMachine, Sessions};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -104,4 +105,37 @@ async fn entries<const BATCHES: bool>(name: &str) -> u64 {
 async fn commands_share_entries_only_if_the_application_allows_it() {
     assert_eq!(entries::<false>("unbatched").await, CLIENTS * ROUNDS);
     assert!(entries::<true>("batched").await < CLIENTS * ROUNDS);
+}
+
+#[tokio::test]
+async fn commands_that_share_a_request_keep_their_replies_although_callers_leave() {
+    let dir = TempDir::new("joined");
+    let nodes = start_all_of::<InMemory<Counter<true>>>(&dir.configs(&[free_url()])).await;
+    let group = nodes[0].default_group();
+    let is_upgraded = async || (nodes[0].status().await.ok()?.cluster_version.0 >= 6).then_some(());
+    WAIT.until_async("the cluster has its version", is_upgraded).await;
+
+    // Some callers leave after their first poll, and some are not polled again.
+    let mut calls =
+        Vec::from_iter((0..900).map(|number| (number, Box::pin(group.propose(number)))));
+    calls.retain_mut(|(_, call)| call.now_or_never().is_none());
+    calls.retain(|(number, _)| number % 3 > 0);
+
+    let mut counts = BTreeMap::new();
+    for (number, call) in calls.iter_mut().rev().filter(|(number, _)| number % 3 == 1) {
+        let (command, count) = call.await.unwrap();
+        assert_eq!((command, counts.insert(count, command)), (*number, None));
+    }
+
+    let mut commands = group.commands_after(LogIndex::ZERO);
+    let mut indexes = Vec::new();
+    for count in 1..=*counts.keys().next_back().unwrap() {
+        let (index, command) = commands.next().await.unwrap();
+        assert!(counts.get(&count).is_none_or(|expected| *expected == command));
+        indexes.push(index);
+    }
+    assert!(indexes.windows(2).any(|pair| pair[0] == pair[1]), "no two commands share an entry");
+
+    drop(calls);
+    stop_all(nodes).await;
 }

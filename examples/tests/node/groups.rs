@@ -19,7 +19,14 @@ async fn a_placed_group_is_served_by_its_hosts_and_named_by_the_others() {
     assert_eq!(create(4).await, Err(Error::BadReplicaCount.into()));
     assert_eq!(create(2).await, Ok(()));
     assert_eq!(create(2).await, Ok(()), "creation is idempotent");
-    assert_eq!(create(1).await, Err(Error::GroupExists.into()));
+    for changed in [1, 4] {
+        assert_eq!(create(changed).await, Ok(()), "the count is only that of a new group");
+    }
+    let (member, twice) = (nodes[0].id(), [nodes[0].id(); 2]);
+    assert_eq!(
+        nodes[0].pin_group("placed", &twice).await,
+        Err(RequestError::ListedTwice { member })
+    );
 
     let hosts = settle(async || nodes[0].hosts("placed").await).await.unwrap();
     let (on, off): (Vec<_>, Vec<_>) =

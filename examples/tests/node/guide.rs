@@ -7,20 +7,25 @@ use quorate_engine::{Config, Node, PeerTls, RequestError};
 
 const GUIDE: &str = include_str!("../../../docs/engine/README.md");
 const BANK: &str = include_str!("../../src/bin/bank.rs");
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 11] = [
     GUIDE,
     include_str!("../../../docs/engine/cluster.md"),
     include_str!("../../../docs/engine/failed-groups.md"),
     include_str!("../../../docs/engine/operations.md"),
     include_str!("../../../docs/engine/sessions.md"),
+    include_str!("../../../docs/engine/sharding.md"),
     include_str!("../../../docs/engine/simulator-features.md"),
     include_str!("../../../docs/engine/state.md"),
     include_str!("../../../docs/engine/own-store.md"),
     include_str!("../../../docs/engine/upgrades.md"),
     include_str!("../../../docs/engine/waiting.md"),
 ];
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 15] = [
     BANK,
+    include_str!("../../src/bin/accounts/machine.rs"),
+    include_str!("../../src/bin/accounts/main.rs"),
+    include_str!("sharding.rs"),
+    include_str!("simulated_accounts.rs"),
     include_str!("../../src/bin/sharded_kv.rs"),
     include_str!("../../src/bin/sqlite.rs"),
     include_str!("failures.rs"),

@@ -25,12 +25,13 @@ fn opening(context: OpenContext) {
 
 fn views(view: &View) {
     let _ = (view.range("a".."b"), View::count_live);
+    let _ = |tree: &mut quorate_engine::Tree| tree.remove_range("a".."b");
     let _ = (Indexed::<View>::time_ms, Indexed::<View>::version, Indexed::<View>::is_detached);
 }
 
 fn settings(config: Config) {
     let Config { apply_threads: _, cache_bytes: _, leader_priority: _, .. } = config;
-    let Config { learners_max: _, replace_after: _, .. } = config;
+    let Config { learners_max: _, replace_after: _, log_budget_bytes: _, .. } = config;
 }
 
 async fn operations(node: &Node<Shard>, group: &Group<Shard>) {

@@ -7,6 +7,7 @@ mod compat;
 mod copies;
 mod errors;
 mod failures;
+mod forwarder;
 mod groups;
 mod guide;
 mod harness;
@@ -16,16 +17,20 @@ mod kept_views;
 mod ledger;
 mod line_server;
 mod machine;
+mod many_stores;
 mod membership;
 mod operations;
 mod own_connections;
 mod own_stores;
+mod post;
 mod processes;
 mod queue;
 mod real_files;
 mod recoveries;
 mod retries;
 mod service;
+mod sharding;
+mod simulated_accounts;
 mod simulated_services;
 mod simulation;
 mod tally;
@@ -41,3 +46,8 @@ mod sharded_kv;
 #[expect(dead_code, reason = "the tests use only the example's state machine")]
 #[path = "../../src/bin/bank.rs"]
 mod bank;
+
+#[expect(dead_code, reason = "the tests use the example without its server")]
+#[path = "../../src/bin/accounts/main.rs"]
+mod accounts_service;
+use accounts_service::machine as accounts;

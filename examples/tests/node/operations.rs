@@ -3,7 +3,7 @@
 use crate::harness::*;
 use crate::ledger::Ledger;
 use crate::machine::Shard;
-use quorate_engine::{BackupError, Config, Group, InStore, LogIndex, Node, RequestError};
+use quorate_engine::{Config, Group, InStore, LogIndex, Node, RequestError};
 use std::path::Path;
 use std::time::Duration;
 
@@ -108,9 +108,6 @@ async fn groups_on_other_members_are_named_and_restored_from_their_backups() {
     let (with, without) = (dir.0.join("with"), dir.0.join("without"));
     WAIT.until_async("a backup is saved", async || host.backup(&with).await.ok()).await;
     add(other.default_group(), 2).await;
-    let refused = other.backup(&without).await;
-    assert!(matches!(&refused, Err(BackupError::Incomplete { groups }) if groups == &["placed"]));
-    assert!(!without.exists());
     assert_eq!(other.backup_hosted(&without).await.unwrap(), ["placed"]);
     stop_all(nodes).await;
 

@@ -44,3 +44,32 @@ fn the_sharded_store_survives_kills() {
         }
     }
 }
+
+#[test]
+fn the_accounts_keep_their_total_through_kills() {
+    let mut service = Service::start("accounts", env!("CARGO_BIN_EXE_accounts"));
+    let total = |service: &Service| service.ask(0, "total").parse::<u64>().unwrap();
+    for account in 0..8 {
+        service.ask(0, &format!("deposit {account} 1000"));
+    }
+    // `ask` may repeat a deposit.
+    let before = total(&service);
+    assert!(before >= 8_000);
+
+    // Each kill meets transfers of which some are debited and not yet credited.
+    for victims in [&[0][..], &[1, 2], &[0, 1, 2]] {
+        (0..3).for_each(|member| _ = service.ask(member, "total"));
+        let transfer = |number: usize| format!("transfer {} {} 1", number % 8, number * 3 % 7);
+        let lines = Vec::from_iter((0..200).map(transfer)).join("\n");
+        let mut clients =
+            Vec::from_iter((0..3).map(|member| service.begin(member, &lines).unwrap()));
+        clients[0].nth(10);
+
+        victims.iter().for_each(|member| service.kill(*member));
+        victims.iter().for_each(|member| service.spawn(*member));
+        clients.into_iter().for_each(|replies| _ = replies.take(189).map_while(Result::ok).count());
+    }
+
+    let is_whole = || Some(total(&service)).filter(|total| *total == before).ok_or("another total");
+    crate::temporary::WAIT.until("the total is back", is_whole);
+}

@@ -81,7 +81,7 @@ fn a_correct_queue_passes_with_command_batches() {
         .upgrade_from::<InMemory<v1::Queue>>(|view| view.read(|queue| state(queue, None)))
         .invariant("no job is lost", |(_, _, lost)| *lost == 0)
         .faults(&faults)
-        .search(20)
+        .search(40)
         .run();
     assert_reached(&summary, &["raft/commands-batched"]);
 }

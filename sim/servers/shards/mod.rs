@@ -6,6 +6,7 @@
 mod calls;
 mod fault_free;
 mod machine;
+mod post_office;
 
 use super::application::process::{self, Orders};
 use super::retry::Client;
@@ -32,6 +33,10 @@ struct Shards {
 }
 
 pub async fn run(world: &Arc<World>) -> Checked {
+    if world.plan.stream("post-office").chance(2, 5) {
+        return Box::pin(post_office::run(world)).await;
+    }
+
     let shards = Arc::new(Shards::default());
     let client = Client::new(world.clone(), "shards");
     world.program.get_or_init(|| shards.clone());

@@ -127,7 +127,10 @@ impl World<User<'_>> {
             let mut indexes = Vec::new();
             for &group in groups.iter().rev() {
                 let Some(pinned) = Pinned::of(applier, group)? else { return Ok(None) };
-                writer.add(pinned, machine_type)?;
+                let mut frames = pinned.into_frames(machine_type, root.version);
+                while let Some(frame) = frames.next()? {
+                    writer.add_frame(&frame)?;
+                }
                 indexes.extend(applier.meta(group).map(|meta| (group, meta.applied)));
             }
             Ok(Some((writer, indexes)))

@@ -4,6 +4,7 @@ use crate::Machine;
 use crate::value::Value;
 use quorate_engine::backing::{Backing, Restore};
 use quorate_engine::managed::{AnyView, MachineType};
+use quorate_engine::outbox::Sent;
 use quorate_engine::{
     ApplyContext, OpenContext, Sessions, StateMachine, StorageError, Tree, TreeKind,
 };
@@ -94,6 +95,9 @@ impl<M: Machine, P: Machine<Reply: Into<M::Reply>>> StateMachine for Adapter<M, 
     }
     fn deadline(&self) -> Option<u64> {
         self.machine.deadline()
+    }
+    fn take_sent(adapter: &mut Self) -> Sent {
+        P::take_sent(&mut adapter.machine)
     }
     fn backing(&mut self) -> Option<&mut dyn Backing> {
         self.machine.backing()

@@ -5,6 +5,7 @@ use super::spec::Spec;
 use crate::command::describe;
 use crate::kit::invariants::{Violation, catch_panic};
 use crate::value::Value;
+use crate::workload::initial_name;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::extension::CoreHooks;
 use quorate_engine::extension::opener::{Opener, RecordSource, Replica, Source};
@@ -79,8 +80,7 @@ impl<'a> Instance<'a> {
     ) -> Result<Instance<'a>, StorageError> {
         let meta = &GroupMeta { applied, installed: (applied, Term(1)), ..GroupMeta::default() };
         let Place { group, .. } = *place;
-        let name =
-            if group == GroupId::ROOT { "default".into() } else { format!("group-{}", group.0) };
+        let name = initial_name(group);
         let replica = Replica {
             group,
             name: &name,

@@ -11,6 +11,7 @@ mod foreign_stores;
 pub mod history;
 mod instance;
 mod many_sessions;
+mod messages;
 mod operator;
 pub mod plan;
 mod reference;
@@ -99,6 +100,7 @@ pub struct User<'a> {
     /// Each client's open session in each group.
     sessions: BTreeMap<(usize, GroupId), SessionId>,
     awaits_many_sessions: bool,
+    in_flight: messages::InFlight,
     operator: Operator,
     /// The replicas whose next batch fails, by member and group.
     failing: BTreeSet<(usize, GroupId)>,
@@ -125,6 +127,7 @@ pub fn run(spec: &Spec, plan: Plan, job: &Job) -> Outcome {
         replies: BTreeMap::new(),
         sessions: BTreeMap::new(),
         awaits_many_sessions: many_sessions::is_drawn(&plan),
+        in_flight: Default::default(),
         operator: Operator::new(&plan, spec.previous.is_some()),
         failing: BTreeSet::new(),
         clocks: clocks::Clocks::new(&plan),
@@ -159,7 +162,8 @@ impl User<'_> {
     ) -> Attempt {
         self.clients[c].0 += 1;
         let (sequence, version) = (self.clients[c].0, self.active_version());
-        let client = &mut Client { id: c as u64, sequence, group, rng, now_ms, version };
+        let groups = self.plan.groups;
+        let client = &mut Client { id: c as u64, sequence, group, groups, rng, now_ms, version };
         let is_read = client.rng.chance(self.plan.read_percent, 100);
         let is_read = kind.map_or(is_read, |kind| kind == CallKind::Read);
         let (requests, number) = (&self.spec.requests, self.calls.len());
@@ -345,7 +349,7 @@ impl Application for User<'_> {
     fn ending(response: &Response) -> Ending {
         match response {
             Ok(_) => Ending::Done,
-            Err(RequestError::Engine(_)) => Ending::Failed,
+            Err(RequestError::Engine(_) | RequestError::OutboxFull { .. }) => Ending::Failed,
             // This member answers by itself, so the answer says nothing about the group.
             Err(RequestError::VersionNotActive { .. }) => Ending::Failed,
             Err(_) => Ending::Denied,
@@ -543,8 +547,11 @@ impl Application for User<'_> {
             }
             Stage::Healed if world.app.spec.previous.is_some() => world.finish_upgrade(),
             Stage::Settled if world.app.spec.needs_services() => {
-                world.check_reset().and_then(|()| world.check_deadlines())
+                world.check_reset()?;
+                world.check_deadlines()?;
+                world.check_messages_end()
             }
+            Stage::Settled => world.check_messages_end(),
             Stage::Compared => world.check_foreign_stores().and_then(|()| world.check_backup()),
             Stage::DisksFull => world.probe_and_wait(GroupId::ROOT, Probe::Free),
             Stage::SpaceFreed => world.check_accepts_writes(),

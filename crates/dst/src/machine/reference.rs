@@ -16,6 +16,7 @@ use crate::machine::spec::Spec;
 use crate::value::Value;
 use crate::{broken, ensure};
 use quorate_engine::extension::ApplyHooks;
+use quorate_engine::managed::outbox::{Message, Position};
 use quorate_engine::managed::{AnyView, Command, Operation, Reply, Services};
 use quorate_engine::types::LogIndex;
 use quorate_engine::{ApplyContext, Bytes, GroupId, NodeId, SessionId, StateMachine};
@@ -58,6 +59,8 @@ pub struct Reference<'a> {
     closed: BTreeSet<SessionId>,
     /// The members whose replicas have been compared.
     pub members: BTreeSet<NodeId>,
+    /// The position of the last message that `take_sent` has returned.
+    last_sent: Position,
     initial: Value,
     steps: Vec<Step>,
 }
@@ -78,6 +81,7 @@ impl<'a> Reference<'a> {
             sequences: BTreeMap::new(),
             closed: BTreeSet::new(),
             members: BTreeSet::new(),
+            last_sent: Position::default(),
             steps: Vec::new(),
         })
     }
@@ -176,6 +180,32 @@ impl<'a> Reference<'a> {
         self.check_snapshot()?;
         self.check_invariants(at.index, &shown(&self.last().command), &before, &state)?;
         Ok((before, state))
+    }
+
+    pub fn state(&self) -> &Value {
+        self.steps.last().map_or(&self.initial, |step| &step.state)
+    }
+
+    /// Returns what the commands since the last call have sent. No receipt names a stream of the reference,
+    /// so its outbox keeps everything.
+    pub fn take_sent(&mut self) -> Result<Vec<(String, Message)>, Violation> {
+        let new = |instance: &Instance<'a>| {
+            let mut all = instance.machine.messages().map_err(|error| failed("outbox", &error))?;
+            all.retain(|(_, message)| message.position > self.last_sent);
+            Ok::<_, Violation>(all)
+        };
+        let (sent, by_twin) =
+            (new(&self.machine)?, new(self.twin.as_ref().expect("the twin is open"))?);
+
+        if sent != by_twin {
+            return Err(self.diagnose(format!(
+                "a replica that was reopened from its saved state sends other commands after the command {}{}",
+                describe(&self.last().command),
+                contrast(("expected", &Value::new(sent)), ("found", &Value::new(by_twin)))
+            )));
+        }
+        self.last_sent = sent.iter().map(|(_, it)| it.position).fold(self.last_sent, Position::max);
+        Ok(sent)
     }
 
     pub fn last_reply(&self) -> &Value {

@@ -14,7 +14,7 @@ use crate::world::{Slot, World, decode_entry};
 use crate::{Retry, ensure};
 use quorate_engine::core::action::{AnswerOf, RequestResult};
 use quorate_engine::extension::ApplyHooks;
-use quorate_engine::managed::{AnyView, Command, Managed, Reply, Services};
+use quorate_engine::managed::{AnyView, Command, Managed, Operation, Reply, Services};
 use quorate_engine::types::{Entry, LogIndex, Payload};
 use quorate_engine::{ApplyContext, Error, GroupId, Indexed, RequestError};
 
@@ -64,14 +64,16 @@ impl World<User<'_>> {
     ) -> Checked {
         let (time, index) = (self.app.next_time(), entry.index);
         self.check_time(group, command.stamp)?;
-        let is_call = command.operation.command().is_some();
+        let is_message = matches!(command.operation, Operation::Deliver { .. });
+        let is_call = command.operation.command().is_some() && !is_message;
         let reference = self.app.references.get_mut(&group).expect("every group has a reference");
         let (before, after) = reference.commit(
             token,
-            command,
+            command.clone(),
             ApplyContext { index, term: entry.term },
             ends_entry,
         )?;
+        self.check_messages(group, &command, index)?;
         if !is_call {
             return Ok(());
         }
@@ -86,7 +88,7 @@ impl World<User<'_>> {
         );
         self.report.count("duplicates", call.committed.replace((time, index)).is_some().into());
 
-        let reply = reference.last_reply();
+        let reply = self.app.references[&group].last_reply();
         match &mut call.first_reply {
             Some((first, differs)) => *differs |= first != reply,
             none => *none = (before != after).then(|| (reply.clone(), false)),

@@ -1,6 +1,6 @@
 //! `Spec`: what a `Simulation` has been configured to run and to check.
 
-use crate::command::Printer;
+use crate::command::{Generated, Printer};
 use crate::kit::linearizability::SearchResult;
 use crate::machine::binaries::Previous;
 use crate::machine::history::Call;
@@ -17,16 +17,21 @@ use std::time::Duration;
 
 type Observer = Box<dyn Fn(&AnyView) -> Value + Send + Sync>;
 type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
+/// Takes the groups' states, and the encoded commands on their way between groups.
+type ClusterPredicate = Box<dyn Fn(&[&Value], &[&[u8]]) -> bool + Send + Sync>;
 type Model = Box<dyn Fn(&[&Call], bool) -> SearchResult + Send + Sync>;
 
 /// The settings of a `Simulation`, with its types erased.
 pub(crate) struct Spec {
     pub machine_type: &'static MachineType,
     pub printer: Printer,
+    /// Takes a command that a group has sent.
+    pub decode: fn(&[u8]) -> Generated,
     pub reply: fn(AnyReply) -> Value,
     pub requests: Requests,
     pub state: Observer,
     pub invariants: Vec<(String, Predicate)>,
+    pub cluster_invariants: Vec<(String, ClusterPredicate)>,
     pub model: Option<Model>,
     pub shape: Shape,
     pub seeds: Seeds,

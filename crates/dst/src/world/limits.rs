@@ -1,11 +1,11 @@
 //! Lowers the engine's limits, so that even a short run trims logs, sends snapshots and evicts groups.
 
-use crate::plan::Plan;
+use crate::plan::{Plan, pick};
 use quorate_engine::StateMachine;
 use quorate_engine::apply::policy::CheckpointPolicy;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::core::quiescence::QuiescenceConfig;
-use quorate_engine::multiraft::TrimPolicy;
+use quorate_engine::multiraft::{CatchUp, TrimPolicy};
 use quorate_raft::buggify;
 use quorate_storage::wal::WalOptions;
 
@@ -26,8 +26,17 @@ pub fn with_small_limits<M: StateMachine>(plan: &Plan, mut boot: BootConfig<M>) 
     core.quiescence =
         QuiescenceConfig { after_ticks: plan.rest_ticks, woken_per_tick: plan.woken_per_tick };
     core.tail_bytes = plan.wal_tail_bytes.max(64 << 10);
-    core.trim =
-        TrimPolicy { keep_entries: plan.trim_keep_entries, keep_bytes: 64 << 20, step_entries: 1 };
+    core.trim = TrimPolicy {
+        keep_entries: plan.trim_keep_entries,
+        keep_bytes: 64 << 20,
+        step_entries: 1,
+        budget_bytes: pick(&mut plan.stream("log-budget"), &[16 << 10, 1 << 30]),
+        // The shortest logs are there to cause snapshots.
+        catch_up: match plan.trim_keep_entries {
+            ..100 => CatchUp::Never,
+            _ => CatchUp::WhileSmallerThanState,
+        },
+    };
     core.bounds.log_cache_bytes_max = plan.log_cache_bytes;
     core.bounds.append_bytes_max = plan.append_bytes;
     core.bounds.inflight_appends_max = plan.inflight_appends;

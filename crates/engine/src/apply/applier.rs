@@ -39,11 +39,16 @@ use super::space::Space;
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::extension::ApplyHooks;
+use crate::extension::opener::Borrowing;
 use crate::extension::opener::{FromTrees, Opener, Source};
 use crate::types::{GroupId, LogIndex, StorageError};
+use bytes::Bytes;
 use quorate_storage::btree::{Store, Tree, TreeKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// Number of groups that a start passes to `Opener::open_all` at a time.
+const OPENED_AT_ONCE: usize = 128;
 
 /// Owns the state machines of all groups on this member and applies committed entries to them. It
 /// also begins and finishes the store's checkpoints.
@@ -120,21 +125,11 @@ impl<M: StateMachine> Applier<M> {
             next_pin: origin | 1,
         };
 
-        for (group, bytes) in applier.store.group_metas() {
-            let meta = GroupMeta::decode(&bytes, applier.store.path())?;
-            let opened = applier.open_stored(group, &meta);
-            if let Some(failure) = applier.quarantines.failure_in(group, &opened) {
-                applier.fail_unopened(group, &meta, failure)?;
-                continue;
-            }
-
-            let Some(machine) = applier.unless_unrepairable(group, opened)? else {
-                applier.quarantine_unopened(group, &meta)?;
-                continue;
-            };
-            applier.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
-            applier.insert(GroupState::new(group, machine, meta));
-            applier.compactions.schedule(group);
+        // The root group goes first and alone, because its error or panic ends the start.
+        let metas = Vec::from_iter(applier.store.group_metas());
+        let (root, named) = metas.split_at(metas.len().min(1));
+        for metas in [root].into_iter().chain(named.chunks(OPENED_AT_ONCE)) {
+            applier.open_at_start(metas)?;
         }
 
         applier.measure_disk();
@@ -145,6 +140,40 @@ impl<M: StateMachine> Applier<M> {
         applier.delete_unused_records(applier.checkpoints.scope.changed())?;
         applier.opener.clean_up()?;
         Ok(applier)
+    }
+
+    fn open_at_start(&mut self, metas: &[(GroupId, Bytes)]) -> Result<(), StorageError> {
+        let (opener, path) = (&*self.opener, self.store.path());
+        let decode =
+            |(group, bytes): &(GroupId, Bytes)| Ok((*group, GroupMeta::decode(bytes, path)?, None));
+        let mut groups = metas.iter().map(decode).collect::<Result<Vec<_>, StorageError>>()?;
+
+        let mut calls: Vec<Borrowing<'_>> = Vec::new();
+        for (group, meta, opened) in &mut groups {
+            let replica = replica(&self.root, &self.store, *group, meta, Source::Store);
+            let trees = stored_trees(self.trees(), *group, &self.store);
+            calls.push(Box::new(move || {
+                *opened = Some(known_trees::open(opener, path, replica, trees))
+            }));
+        }
+        opener.open_all(calls);
+
+        for (group, meta, opened) in groups {
+            let opened = opened.expect("every call has been made");
+            if let Some(failure) = self.quarantines.failure_in(group, &opened) {
+                self.fail_unopened(group, &meta, failure)?;
+                continue;
+            }
+
+            let Some(machine) = self.unless_unrepairable(group, opened)? else {
+                self.quarantine_unopened(group, &meta)?;
+                continue;
+            };
+            self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+            self.insert(GroupState::new(group, machine, meta));
+            self.compactions.schedule(group);
+        }
+        Ok(())
     }
 
     /// Opens a group's state machine from the store's latest checkpoint, whose metadata is `meta`.

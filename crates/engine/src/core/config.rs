@@ -4,7 +4,7 @@
 //! `cli::config`, not here.
 
 use crate::codec::raft::encode_conf_change;
-use crate::multiraft::host::TrimPolicy;
+use crate::multiraft::host::{CatchUp, TrimPolicy};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 use quorate_raft::types::prng::Prng;
@@ -100,6 +100,8 @@ impl CoreConfig {
                 keep_entries: limits::TRIM_KEEP_ENTRIES,
                 keep_bytes: limits::TRIM_KEEP_BYTES,
                 step_entries: 1000,
+                budget_bytes: limits::LOG_BUDGET_BYTES,
+                catch_up: CatchUp::WhileSmallerThanState,
             },
             quiescence: QuiescenceConfig::default(),
             tail_bytes: limits::WAL_TAIL_BYTES,

@@ -21,7 +21,6 @@ use super::events::HashMismatch;
 use super::facts::Facts;
 use super::group_state::{GroupState, Standing};
 use crate::apply::UNKNOWN_HASH;
-use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, LogIndex, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -408,14 +407,14 @@ impl HashCheck {
             || is_new && !self.matches_majority(facts, group, facts.node(), LogIndex::ZERO)
     }
 
-    /// Returns the message that this follower is to send to its leader now, if any. A replica that
+    /// Returns the hashes that this follower is to send to its leader now, if any. A replica that
     /// `has_failed` reports that it has no state.
     pub fn take_report(
         &mut self,
         facts: &Facts,
         group: &GroupState,
         has_failed: bool,
-    ) -> Option<NodeMessage> {
+    ) -> Option<Vec<(LogIndex, u64)>> {
         let gap_ms = if group.is_root() { 0 } else { report_gap_ms(facts) };
         let has_news = group.applied > self.sent_index && facts.now_ms >= self.sent_ms + gap_ms;
         let is_due = has_news || facts.now_ms >= self.sent_ms + RESEND_MS;
@@ -425,9 +424,7 @@ impl HashCheck {
 
         self.sent_index = group.applied;
         self.sent_ms = facts.now_ms;
-        let hashes =
-            if has_failed { HashHistory::default().recent() } else { self.history.recent() };
-        Some(NodeMessage::StateHashes { group: group.id(), hashes })
+        Some(if has_failed { HashHistory::default().recent() } else { self.history.recent() })
     }
 
     /// Compares this leader's hashes with its followers', and returns a mismatch that needs an alarm.

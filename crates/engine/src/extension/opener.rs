@@ -72,9 +72,17 @@ pub struct Replica<'a> {
 /// or `None` if they are not known.
 pub type InUse<'a> = &'a dyn Fn(GroupId) -> Option<Vec<LogIndex>>;
 
+/// A call that may run on another thread, while its caller waits.
+pub type Borrowing<'a> = Box<dyn FnOnce() + Send + 'a>;
+
 /// Opens the state machines of one member. The apply worker and the store worker share it.
 #[expect(unused_variables, reason = "the default hooks ignore their arguments")]
 pub trait Opener<M>: Debug + Send + Sync {
+    /// Runs the calls that open the named groups during a start. It may run several at once.
+    fn open_all(&self, calls: Vec<Borrowing<'_>>) {
+        calls.into_iter().for_each(|call| call());
+    }
+
     /// Returns the trees that each group has.
     fn trees(&self) -> &'static [TreeKind];
 

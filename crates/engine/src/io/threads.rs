@@ -78,3 +78,23 @@ pub async fn run_blocking<T: Send + 'static>(
     })?;
     result.await.map_err(io::Error::other)
 }
+
+/// Runs `calls` on a few threads, including this one, and returns once all have.
+#[allow(clippy::disallowed_methods, reason = "a start has no `Io` for blocking calls")]
+pub(crate) fn run_side_by_side(calls: Vec<Box<dyn FnOnce() + Send + '_>>) {
+    /// The calls mostly wait for the disk.
+    const THREADS: usize = 8;
+
+    let helpers = calls.len().min(THREADS).saturating_sub(1);
+    let calls = std::sync::Mutex::new(calls.into_iter());
+    let next = || calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
+    let work = || std::iter::from_fn(next).for_each(|call| call());
+
+    std::thread::scope(|scope| {
+        for _ in 0..helpers {
+            // Without a further thread, the others do its share.
+            _ = std::thread::Builder::new().name("open".into()).spawn_scoped(scope, work);
+        }
+        work();
+    });
+}

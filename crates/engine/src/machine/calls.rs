@@ -1,5 +1,6 @@
 //! The calls with which a log entry changes a state machine.
 
+use super::outbox::Sent;
 use super::{ApplyContext, StateMachine};
 use crate::types::StorageError;
 
@@ -10,6 +11,7 @@ pub trait EntryCalls<C, R> {
     fn migrate(&mut self, version: u32) -> Result<(), StorageError>;
     fn advance(&mut self, now_ms: u64) -> Result<(), StorageError>;
     fn reclaim(&mut self);
+    fn take_sent(&mut self) -> Sent;
 }
 
 /// Passes each call to a machine that needs no preparation for an entry.
@@ -26,6 +28,10 @@ impl<M: StateMachine> EntryCalls<M::Command, M::Reply> for Direct<'_, M> {
 
     fn advance(&mut self, now_ms: u64) -> Result<(), StorageError> {
         self.0.advance(now_ms)
+    }
+
+    fn take_sent(&mut self) -> Sent {
+        M::take_sent(self.0)
     }
 
     fn reclaim(&mut self) {

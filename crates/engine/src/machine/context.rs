@@ -1,7 +1,7 @@
 //! What a state machine is given when it is opened.
 
 use crate::io::{Disk, File, OpenMode};
-use crate::types::{GroupId, LogIndex, NodeId, StorageError};
+use crate::types::{ClusterId, GroupId, LogIndex, NodeId, StorageError};
 use std::any::{Any, type_name};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -55,6 +55,7 @@ pub struct OpenContext {
     pub version: u32,
     /// The application's own values.
     pub values: Context,
+    pub(crate) cluster: ClusterId,
     pub(crate) applied: LogIndex,
     /// The replica's name in the label of its store.
     pub(crate) owner: String,
@@ -65,8 +66,8 @@ impl OpenContext {
     /// Returns the context for a state machine that is opened outside a member.
     pub(crate) fn detached(group: GroupId, version: u32) -> OpenContext {
         let (name, member, values) = (String::new(), NodeId::NONE, Context::default());
-        let (applied, owner) = (LogIndex::ZERO, String::new());
-        OpenContext { group, name, member, version, values, applied, owner, dir: None }
+        let (cluster, applied, owner) = (ClusterId(0), LogIndex::ZERO, String::new());
+        OpenContext { group, name, member, version, values, cluster, applied, owner, dir: None }
     }
 }
 

@@ -49,11 +49,17 @@ impl<R: Serialize + DeserializeOwned> Sessions<R> {
 
     /// Sessions once this application version is active. Use it if an earlier release had none.
     pub const fn since(version: u32) -> Sessions<R> {
-        Sessions(Some(ReplyCodec {
+        Sessions(Some(ReplyCodec::since(version)))
+    }
+}
+
+impl<R: Serialize + DeserializeOwned> ReplyCodec<R> {
+    pub const fn since(version: u32) -> ReplyCodec<R> {
+        ReplyCodec {
             since: version,
             encode: |reply| postcard::to_allocvec(reply).ok(),
             decode: crate::codec::proposal::decode_serde,
-        }))
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use super::failed_sync;
 use crate::extension::opener::{RecordSink, RecordSource, TransferError};
 use crate::types::failure::catch_panic;
 use crate::types::{LogIndex, StorageError};
-use crate::{ApplyContext, Sessions, StateMachine};
+use crate::{ApplyContext, Outbox, Routing, Sessions, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::{self, Debug};
@@ -41,6 +41,8 @@ pub trait StoreMachine: Sized + Send + 'static {
     const USES_TIME: bool = false;
     /// See [`StateMachine::SESSIONS`].
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+    /// See [`StateMachine::ROUTING`].
+    const ROUTING: Routing<Self::Reply, Self::View> = Routing::OFF;
     /// See [`StateMachine::BATCHES`].
     const BATCHES: bool = false;
 
@@ -99,6 +101,11 @@ pub trait StoreMachine: Sized + Send + 'static {
     /// See [`StateMachine::advance`].
     fn advance(&mut self, _now_ms: u64) -> Result<(), StoreError> {
         Ok(())
+    }
+
+    /// See [`StateMachine::outbox`].
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Command>> {
+        None
     }
 
     /// See [`StateMachine::deadline`].
@@ -187,6 +194,7 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
     const OLDEST_VERSION: u32 = T::OLDEST_VERSION;
     const USES_TIME: bool = T::USES_TIME;
     const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
+    const ROUTING: Routing<T::Reply, T::View> = T::ROUTING;
     const BATCHES: bool = T::BATCHES;
     const RESTORE: Option<Restore> = Some(|values, dir, index, version| {
         let dir = dir.for_machine(values)?;
@@ -257,6 +265,10 @@ impl<T: StoreMachine> StateMachine for InStore<T> {
 
     fn deadline(&self) -> Option<u64> {
         self.store.deadline()
+    }
+
+    fn outbox(&mut self) -> Option<&mut Outbox<T::Command>> {
+        self.store.outbox()
     }
 
     fn backing(&mut self) -> Option<&mut dyn Backing> {

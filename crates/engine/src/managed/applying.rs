@@ -3,13 +3,16 @@
 
 use super::engine_hash::EngineHash;
 use super::header::Header;
-use super::machine_type::{AnyCalls, AnyReply, Called, MachineType};
+use super::machine_type::{AnyCalls, AnyReply, Called, MachineType, erase};
+use super::outbox::{Position, StoredOutbox, Stream};
 use super::reply_log::ReplyLog;
 use super::sessions::{Session, SessionTable};
-use super::{Command, Operation, Reply, RequestError, Stamp};
+use super::{Command, Operation, Reply, RequestError, Stamp, command};
 use crate::codec::checksum::crc32;
-use crate::types::{GroupId, LogIndex, StorageError};
+use crate::machine::outbox::Sent;
+use crate::types::{ClusterId, GroupId, LogIndex, StorageError};
 use crate::{ApplyContext, SessionId};
+use bytes::Bytes;
 use quorate_raft::probes::probe;
 use quorate_storage::btree::Tree;
 
@@ -19,6 +22,7 @@ const REPLY_BYTES_MAX: usize = 16 << 20;
 /// What the entry `at` may change of a `Managed`, whose fields these are.
 pub(super) struct Applying<'a> {
     pub at: ApplyContext,
+    pub cluster: ClusterId,
     pub group: GroupId,
     pub machine_type: &'static MachineType,
     /// `None` if the application's store already has the effects of the entry.
@@ -27,6 +31,8 @@ pub(super) struct Applying<'a> {
     pub header: &'a mut Header,
     pub is_header_dirty: &'a mut bool,
     pub sessions: &'a mut SessionTable,
+    pub outbox: &'a mut StoredOutbox,
+    pub changed_at: &'a mut LogIndex,
     pub engine_hash: &'a mut EngineHash,
     pub latest: &'a mut (LogIndex, u8),
     pub replies: Option<&'a mut ReplyLog>,
@@ -120,8 +126,54 @@ impl Applying<'_> {
         if self.header.is_unused && !matches!(operation, Operation::Advance | Operation::Hash(_)) {
             self.header_mut().is_unused = false;
         }
-        self.engine_hash.is_stale |= !matches!(operation, Operation::Hash(_));
+        if !matches!(operation, Operation::Hash(_)) {
+            *self.changed_at = self.at.index;
+            self.engine_hash.is_stale |= !matches!(operation, Operation::Acknowledge(_));
+        }
 
+        let reply = self.dispatch(operation, has_caller)?;
+        let sent = self.application.as_mut().map(|application| application.take_sent());
+        if sent.as_ref().is_none_or(|sent| !sent.is_empty()) {
+            self.store_messages(sent)?;
+        }
+        Ok(reply)
+    }
+
+    /// Stores what the application has `sent`, or else what it had sent before its store was opened.
+    fn store_messages(&mut self, sent: Option<Sent>) -> Result<(), StorageError> {
+        let index = self.at.index;
+        let rows = match (sent, &mut self.replies) {
+            (Some(sent), replies) => {
+                let (sender, at) =
+                    ((self.cluster, self.group), (index, self.header.state_version()));
+                let row = |(to, command): &(String, Bytes)| {
+                    self.outbox.next_row(sender, at, (to, command))
+                };
+                let rows = Vec::from_iter(sent.iter().map(row));
+
+                if let Some(replies) = replies {
+                    rows.iter().for_each(|(key, value)| replies.add_message(key, value));
+                }
+                rows
+            }
+            (None, Some(replies)) => replies.recover_messages(index),
+            (None, None) => Vec::new(),
+        };
+
+        for (key, value) in rows {
+            let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+            probe("managed/message-sent");
+            self.outbox.add(tree, &key, &value)?;
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn dispatch(
+        &mut self,
+        operation: Operation<&[u8]>,
+        has_caller: bool,
+    ) -> Result<Reply<AnyReply>, StorageError> {
         match operation {
             Operation::Apply(command) if has_caller => {
                 self.call(command, true).map(applied_or_lost)
@@ -142,9 +194,67 @@ impl Applying<'_> {
                 SessionTable::close(tree, id).map(|()| Reply::Done)
             }
             Operation::ApplyOnce { id, sequence, digest, command } => {
-                self.apply_once((id, sequence, digest), command, has_caller)
+                self.apply_once((id, sequence, digest), false, command, has_caller)
+            }
+            Operation::ApplyInOrder { id, sequence, digest, command } => {
+                self.apply_once((id, sequence, digest), true, command, has_caller)
+            }
+            Operation::ApplyMany(commands) => self.apply_many(commands, has_caller),
+            Operation::Deliver { stream, after, position, command } => {
+                self.deliver((stream, after, position), command)
+            }
+            Operation::Acknowledge(receipts) => {
+                let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+                receipts.iter().try_for_each(|receipt| self.outbox.acknowledge(tree, receipt))?;
+                Ok(Reply::Done)
             }
         }
+    }
+
+    /// Replies with a `Vec<Option<AnyReply>>`.
+    fn apply_many(
+        &mut self,
+        commands: &[u8],
+        has_caller: bool,
+    ) -> Result<Reply<AnyReply>, StorageError> {
+        let count = if has_caller { command::split(commands).count() } else { 0 };
+        let mut replies = Vec::with_capacity(count);
+
+        for (position, command) in command::split(commands).enumerate() {
+            if position > 0 {
+                self.advance_application()?;
+            }
+            let reply = self.call(command, has_caller)?;
+            if has_caller {
+                replies.push(reply);
+            }
+        }
+        Ok(Reply::Applied(erase(replies)))
+    }
+
+    /// Succeeds if the message has now been applied, whether or not by this entry.
+    fn deliver(
+        &mut self,
+        (stream, after, position): (Stream, Position, Position),
+        command: &[u8],
+    ) -> Result<Reply<AnyReply>, StorageError> {
+        let Some(tree) = &mut self.tree else { return Err(self.unsupported()) };
+        let received = stream.received(tree)?;
+
+        if after <= received && received < position {
+            stream.set_received(tree, position)?;
+            return Ok(self.call(command, true)?.map_or(Reply::Done, Reply::Applied));
+        }
+
+        probe("managed/message-skipped");
+        let latest = *self.latest;
+        self.header_mut().skip(latest);
+        let next = received.0.0;
+        Ok(if position <= received {
+            Reply::Done
+        } else {
+            Reply::Refused(RequestError::OutOfOrder { next })
+        })
     }
 
     /// Passes a command to the application. Returns no reply if none is needed, or if the
@@ -170,6 +280,7 @@ impl Applying<'_> {
     fn apply_once(
         &mut self,
         (id, sequence, digest): (SessionId, u64, u32),
+        is_ordered: bool,
         command: &[u8],
         has_caller: bool,
     ) -> Result<Reply<AnyReply>, StorageError> {
@@ -185,7 +296,19 @@ impl Applying<'_> {
             return Ok(Reply::Refused(RequestError::SessionExpired));
         };
 
+        let next = session.sequence.saturating_add(1);
+        if is_ordered && sequence > next {
+            probe("managed/early-command-refused");
+            session.renew(tree, id, now_ms)?;
+            self.header_mut().skip(latest);
+            return Ok(Reply::Refused(RequestError::OutOfOrder { next }));
+        }
+
         if sequence > session.sequence {
+            if is_ordered {
+                session.keep_in_window(tree, id)?;
+            }
+
             // Every replica keeps the reply, because a retry may come through any member.
             let reply = self.call(command, true)?;
             session.sequence = sequence;
@@ -203,12 +326,16 @@ impl Applying<'_> {
         }
 
         session.renew(tree, id, now_ms)?;
+        let used = RequestError::SequenceUsed { latest: session.sequence };
+        if is_ordered && sequence < session.sequence {
+            session = Session::earlier(tree, id, sequence)?.unwrap_or(session);
+        }
         self.header_mut().skip(latest);
 
         // The first attempt may be from before the cluster version allowed unordered digests.
         let is_same = session.digest == digest || session.digest == crc32(command);
         if sequence != session.sequence || !is_same || sequence == 0 {
-            return Ok(Reply::Refused(RequestError::SequenceUsed { latest: session.sequence }));
+            return Ok(Reply::Refused(used));
         }
 
         probe("managed/retry-recognized");
@@ -223,7 +350,7 @@ impl Applying<'_> {
 
     fn unsupported(&self) -> StorageError {
         StorageError::application(format!(
-            "the log of Raft group {} uses sessions, time or versions, but this binary's state \
+            "the log of Raft group {} uses sessions, time, versions or messages, but this binary's state \
              machine does not support them; start the member with the binary that the others run",
             self.group
         ))

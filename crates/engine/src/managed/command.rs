@@ -15,8 +15,10 @@
 //! neither keeps the encoding of earlier releases.
 
 use super::HashStep;
+use super::outbox::{Position, Receipt, Stream};
 use crate::SessionId;
 use crate::codec::checksum::crc32;
+use crate::codec::command_batch::COMMANDS_MAX;
 use crate::codec::proposal::{
     FORMAT, MACHINE_COMMAND, decode_header, decode_plain_proposal, encode_header,
 };
@@ -40,6 +42,10 @@ const CLOSE_SESSION: u8 = 4;
 const APPLY_ONCE_WITH_DIGEST: u8 = 5;
 const UPDATE_HASH: u8 = 6;
 const REMOVE_HASH: u8 = 7;
+const APPLY_IN_ORDER: u8 = 8;
+const APPLY_MANY: u8 = 9;
+const DELIVER: u8 = 10;
+const ACKNOWLEDGE: u8 = 11;
 const RECLAIMS: u8 = 1;
 const HAS_EPOCH: u8 = 2;
 
@@ -74,28 +80,58 @@ pub enum Operation<C = Bytes> {
     /// Applies a command, unless the session has done so. `digest` identifies the command. If it
     /// is 0, decoding fills in the checksum of the encoded command.
     ApplyOnce { id: SessionId, sequence: u64, digest: u32, command: C },
+    /// Like `ApplyOnce`, but only directly after the session's previous sequence number.
+    ApplyInOrder { id: SessionId, sequence: u64, digest: u32, command: C },
+    /// Applies several commands, each of which follows its length.
+    ApplyMany(C),
+    /// Applies another group's message, unless that has been done. The message at `after` must have been.
+    Deliver { stream: Stream, after: Position, position: Position, command: C },
+    /// Removes messages from the outbox.
+    Acknowledge(Vec<Receipt>),
     /// Changes the hash that the engine keeps of the state.
     Hash(HashStep),
 }
 
 impl<C> Operation<C> {
-    /// Returns the application's command.
+    /// Returns the application's command, if there is exactly one.
+    #[inline]
     pub fn command(&self) -> Option<&C> {
         match self {
-            Operation::Apply(command) | Operation::ApplyOnce { command, .. } => Some(command),
+            Operation::Apply(command)
+            | Operation::ApplyOnce { command, .. }
+            | Operation::ApplyInOrder { command, .. }
+            | Operation::Deliver { command, .. } => Some(command),
             _ => None,
         }
     }
 
+    /// Returns what ends the operation's encoding.
+    #[inline]
+    pub(super) fn payload(&self) -> Option<&C> {
+        if let Operation::ApplyMany(commands) = self { Some(commands) } else { self.command() }
+    }
+
     pub fn uses_session(&self) -> bool {
-        !matches!(self, Operation::Apply(_) | Operation::Advance | Operation::Hash(_))
+        use Operation::{ApplyInOrder, ApplyOnce, CloseSession, OpenSession};
+        matches!(
+            self,
+            OpenSession { .. } | CloseSession { .. } | ApplyOnce { .. } | ApplyInOrder { .. }
+        )
     }
 
     /// Returns the same operation, with the application's command in another form.
     #[inline]
-    fn map<'a, D>(&'a self, convert: impl FnOnce(&'a C) -> D) -> Operation<D> {
+    pub fn map<'a, D>(&'a self, convert: impl FnOnce(&'a C) -> D) -> Operation<D> {
         match *self {
             Operation::Apply(ref command) => Operation::Apply(convert(command)),
+            Operation::ApplyMany(ref commands) => Operation::ApplyMany(convert(commands)),
+            Operation::ApplyInOrder { id, sequence, digest, ref command } => {
+                Operation::ApplyInOrder { id, sequence, digest, command: convert(command) }
+            }
+            Operation::Deliver { stream, after, position, ref command } => {
+                Operation::Deliver { stream, after, position, command: convert(command) }
+            }
+            Operation::Acknowledge(ref receipts) => Operation::Acknowledge(receipts.clone()),
             Operation::Advance => Operation::Advance,
             Operation::Hash(step) => Operation::Hash(step),
             Operation::OpenSession { id, ttl_ms } => Operation::OpenSession { id, ttl_ms },
@@ -105,6 +141,22 @@ impl<C> Operation<C> {
             }
         }
     }
+}
+
+/// Returns the commands of an `ApplyMany`, up to any that is cut short.
+#[inline]
+pub(super) fn split(mut commands: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let command;
+        (command, commands) = postcard::take_from_bytes(commands).ok()?;
+        Some(command)
+    })
+}
+
+/// Returns whether `commands` consists of whole commands, and of no more than an entry may have.
+fn is_well_formed(commands: &[u8]) -> bool {
+    let sizes = split(commands).take(COMMANDS_MAX).map(|it| varint_len(it.len() as u64) + it.len());
+    !commands.is_empty() && sizes.sum::<usize>() == commands.len()
 }
 
 impl Operation {
@@ -131,7 +183,11 @@ impl<C: std::fmt::Debug> std::fmt::Debug for Command<C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.operation {
             Operation::Apply(command) => command.fmt(f)?,
-            Operation::ApplyOnce { id, sequence, command, .. } => {
+            Operation::Deliver { position, command, .. } => {
+                write!(f, "{command:?} from index {} of its sender", position.0)?
+            }
+            Operation::ApplyOnce { id, sequence, command, .. }
+            | Operation::ApplyInOrder { id, sequence, command, .. } => {
                 write!(f, "{command:?} as number {sequence} of session {id}")?
             }
             other => other.fmt(f)?,
@@ -150,7 +206,10 @@ impl<C: AsRef<[u8]>> Command<C> {
     /// Returns the oldest cluster version at which every member can apply this command.
     #[inline]
     pub(super) fn min_version(&self) -> ClusterVersion {
-        if matches!(self.operation, Operation::Hash(_)) {
+        use Operation::{Acknowledge, ApplyInOrder, ApplyMany, Deliver, Hash};
+        if let Hash(_) | ApplyInOrder { .. } | ApplyMany(_) | Deliver { .. } | Acknowledge(_) =
+            self.operation
+        {
             return ClusterVersion::V6;
         }
         if self.explicit_digest().is_some() {
@@ -183,8 +242,8 @@ impl Command {
             && matches!(r.u8("command tag"), Ok(MACHINE_COMMAND | STAMPED))
     }
 
-    pub(super) fn encode(&self, id: RequestId) -> Bytes {
-        let command = self.operation.command().map_or(&[][..], |command| command);
+    pub(crate) fn encode(&self, id: RequestId) -> Bytes {
+        let command = self.operation.payload().map_or(&[][..], |command| command);
         // `Bytes` with spare capacity would take a second allocation.
         let prefix =
             if self.is_plain() { PLAIN_PREFIX_BYTES + varint_len(id.seq) } else { PREFIX_BYTES };
@@ -200,7 +259,7 @@ impl Command {
         } else {
             self.encode_stamped(out);
         }
-        out.put_slice(self.operation.command().map_or(&[][..], |command| command));
+        out.put_slice(self.operation.payload().map_or(&[][..], |command| command));
     }
 
     fn encode_stamped(&self, out: &mut BytesMut) {
@@ -215,6 +274,24 @@ impl Command {
 
         match &self.operation {
             Operation::Apply(_) => out.put_u8(APPLY),
+            Operation::ApplyMany(_) => out.put_u8(APPLY_MANY),
+            Operation::ApplyInOrder { id, sequence, digest, .. } => {
+                out.put_u8(APPLY_IN_ORDER);
+                out.put_u64_le(id.0);
+                put_varint(out, *sequence);
+                out.put_u32_le(*digest);
+            }
+            Operation::Deliver { stream, after, position, .. } => {
+                out.put_u8(DELIVER);
+                out.put_u64_le(stream.0);
+                after.encode(out);
+                position.encode(out);
+            }
+            Operation::Acknowledge(receipts) => {
+                out.put_u8(ACKNOWLEDGE);
+                put_varint(out, receipts.len() as u64);
+                receipts.iter().for_each(|receipt| receipt.encode(out));
+            }
             Operation::Advance => out.put_u8(ADVANCE),
             Operation::Hash(HashStep::Update) => out.put_u8(UPDATE_HASH),
             Operation::Hash(HashStep::Remove) => out.put_u8(REMOVE_HASH),
@@ -238,7 +315,7 @@ impl Command {
     }
 
     /// Decodes a proposal, but not the application's command in it.
-    pub(super) fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Proposal<Command>, DecodeError> {
         let (id, Command { stamp, operation }) = match Command::read(&mut Reader::new(bytes)) {
             Ok(read) => read,
             // It may be a cluster command. If it is not, the decoder that got further knows best.
@@ -283,6 +360,21 @@ impl<'a> Command<&'a [u8]> {
 
         let operation = match r.u8("kind of operation")? {
             APPLY => Some(Operation::Apply(r.rest())),
+            APPLY_MANY => Some(r.rest()).filter(|it| is_well_formed(it)).map(Operation::ApplyMany),
+            APPLY_IN_ORDER => {
+                let id = SessionId(r.u64_le("session")?);
+                let (sequence, digest) = (r.varint("sequence")?, r.u32_le("digest")?);
+                Some(Operation::ApplyInOrder { id, sequence, digest, command: r.rest() })
+            }
+            DELIVER => {
+                let stream = Stream(r.u64_le("stream")?);
+                let (after, position) = (Position::read(r)?, Position::read(r)?);
+                Some(Operation::Deliver { stream, after, position, command: r.rest() })
+            }
+            ACKNOWLEDGE => {
+                let receipts = r.list(11, "receipts", Receipt::read)?;
+                r.finish().ok().map(|()| Operation::Acknowledge(receipts))
+            }
             ADVANCE => r.finish().ok().map(|()| Operation::Advance),
             UPDATE_HASH => r.finish().ok().map(|()| Operation::Hash(HashStep::Update)),
             REMOVE_HASH => r.finish().ok().map(|()| Operation::Hash(HashStep::Remove)),
@@ -345,7 +437,19 @@ mod tests {
         let once =
             Operation::ApplyOnce { id, sequence: 9, digest: crc32(&[0]), command: EMPTY_LIST };
         let unordered = Operation::ApplyOnce { id, sequence: 9, digest: 6, command: EMPTY_LIST };
-        let cases: [(_, &[u8]); 8] = [
+        let in_order = Operation::ApplyInOrder { id, sequence: 9, digest: 6, command: EMPTY_LIST };
+        let (stream, after, position) =
+            (Stream(7), Position::default(), Position(crate::LogIndex(3), 1));
+        let message = Operation::Deliver { stream, after, position, command: EMPTY_LIST };
+        let receipt = Receipt { receiver: "a".into(), stream, position };
+        let cases: [(_, &[u8]); 12] = [
+            (in_order, &[8, 7, 0, 0, 0, 0, 0, 0, 0, 9, 6, 0, 0, 0, 0]),
+            (Operation::ApplyMany(Bytes::from_static(&[1, 5, 0])), &[9, 1, 5, 0]),
+            (message, &[10, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 1, 0]),
+            (
+                Operation::Acknowledge(vec![receipt]),
+                &[11, 1, 1, b'a', 7, 0, 0, 0, 0, 0, 0, 0, 3, 1],
+            ),
             (Operation::Apply(EMPTY_LIST), &[0, 0]),
             (Operation::Advance, &[1]),
             (Operation::Hash(HashStep::Update), &[6]),
@@ -366,7 +470,7 @@ mod tests {
     #[test]
     fn arbitrary_bytes_decode_to_what_they_encode_or_not_at_all() {
         let mut runner = proptest::test_runner::TestRunner::deterministic();
-        let tails = proptest::collection::vec(0..8_u8, 0..20);
+        let tails = proptest::collection::vec(0..12_u8, 0..20);
         let check = |tail: Vec<u8>| {
             let bytes = Bytes::from([&[1, 1, 0, 0, 0, 0, 0, 0, 0, 2, STAMPED], &tail[..]].concat());
             let command = decoded(&bytes).filter(|it| !it.is_plain());

@@ -138,9 +138,11 @@ impl Directories {
             }
         }
 
+        listing.complete.insert(name);
+        drop(listing);
+
         // The process that renamed the directory may have been killed before this sync.
         self.disk.sync_dir(&self.root)?;
-        listing.complete.insert(name);
         Ok((StoreDir::new(self.disk.clone(), self.path(name, "")), is_new))
     }
 

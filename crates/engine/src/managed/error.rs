@@ -85,6 +85,43 @@ pub enum RequestError {
         /// The session's highest sequence number.
         latest: u64,
     },
+    /// The command was not applied, because its session still waits for an earlier one.
+    #[error("the session waits for its command number {next}")]
+    OutOfOrder {
+        /// The sequence number that the session applies next.
+        next: u64,
+    },
+    /// [`Node::pin_group`](crate::Node::pin_group) got the same member more than once.
+    #[error("member {member} is listed twice, but holds at most one replica of a group")]
+    ListedTwice {
+        /// The first such member.
+        member: NodeId,
+    },
+    /// The group takes no commands until other groups have applied those that it has sent.
+    #[error(
+        "the group's outbox is full. Its oldest command waits for group {receiver:?}, which may be \
+         slow, failed or missing"
+    )]
+    OutboxFull {
+        /// The name of the group that the oldest command is for.
+        receiver: String,
+    },
+    /// [`Query::answer`](crate::Query::answer) has failed, or the query or its answer could not be sent.
+    #[error("the query has failed: {0}")]
+    QueryFailed(String),
+    /// The request was forwarded, and has failed for a reason that concerns the other member.
+    #[error("member {member} has failed the request: {cause}")]
+    #[non_exhaustive]
+    Forwarded {
+        /// The member that the request went to last.
+        member: NodeId,
+        /// The text of that member's error.
+        cause: String,
+        /// See [`is_outcome_unknown`](Self::is_outcome_unknown).
+        is_outcome_unknown: bool,
+        /// See [`is_transient`](Self::is_transient).
+        is_transient: bool,
+    },
     /// An earlier call has applied the command, but this member does not have its reply.
     #[error("the command has been applied once, but this member does not have its reply")]
     ReplyLost,
@@ -142,6 +179,7 @@ impl RequestError {
                     | Error::TimeoutLeaderTransfer
             ) | RequestError::Unanswered(_)
                 | RequestError::ReplicaFailed { is_outcome_unknown: true, .. }
+                | RequestError::Forwarded { is_outcome_unknown: true, .. }
         )
     }
 
@@ -160,6 +198,9 @@ impl RequestError {
             )
             | RequestError::Unanswered(_)
             | RequestError::CatchingUp { .. }
+            | RequestError::OutOfOrder { .. }
+            | RequestError::OutboxFull { .. }
+            | RequestError::Forwarded { is_transient: true, .. }
             | RequestError::StoreUnavailable { .. } => true,
             RequestError::ReplicaFailed { failure, is_outcome_unknown } => {
                 !is_outcome_unknown && failure.kind.may_end()

@@ -1,5 +1,5 @@
-//! The services that a `Node` adds to an application's state machine: versions, time, sessions and
-//! a directory for a store of its own.
+//! The services that a `Node` adds to an application's state machine: versions, time, sessions,
+//! messages between groups and a directory for a store of its own.
 //!
 //! `Managed` is a state machine that wraps the application's, and `Services` is its extension. They keep their
 //! replicated state in one more tree, so checkpoints, snapshots and repairs need not know of them.
@@ -17,10 +17,12 @@ mod directories;
 mod engine_hash;
 mod error;
 mod header;
+mod joined;
 mod machine;
 mod machine_type;
 mod open_stores;
 mod opener;
+pub mod outbox;
 mod own_store;
 mod patience;
 mod reply_log;
@@ -46,6 +48,7 @@ pub use status::{GroupStatus, PeerProgress};
 pub use view::Indexed;
 
 pub(crate) use error::urls;
+pub(crate) use joined::Joined;
 pub(crate) use services::{Diverged, Needs};
 
 /// The log indexes that a recovery skips. The lost members may have used some of them, and a stream that is

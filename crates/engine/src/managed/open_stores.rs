@@ -10,6 +10,7 @@ use crate::ApplyContext;
 use crate::extension::opener::{RecordSource, TransferError};
 use crate::machine::backing::Backing;
 use crate::machine::context::OpenContext;
+use crate::machine::outbox::Sent;
 use crate::runtime::lock;
 use crate::types::failure::catch_panic;
 use crate::types::{LogIndex, StorageError};
@@ -279,6 +280,12 @@ impl AnyCalls for Closable {
     }
 
     fn reclaim(&mut self) {}
+
+    fn take_sent(&mut self) -> Sent {
+        let take =
+            |open: &mut Open| with_calls(&mut *open.machine, |store| Ok(store.take_sent())).ok();
+        self.taken.as_mut().and_then(take).unwrap_or_default()
+    }
 }
 
 impl AnyMachine for Closable {

@@ -9,7 +9,9 @@ use super::patience::Patience;
 use super::reply_log::REPLIES_FILE;
 use super::slow_opens::SlowOpens;
 use super::{MachineType, Managed};
-use crate::extension::opener::{InUse, Opener, RecordSink, Replica, Source, TransferError};
+use crate::extension::opener::{
+    Borrowing, InUse, Opener, RecordSink, Replica, Source, TransferError,
+};
 use crate::io::Disk;
 use crate::machine::context::{Context, OpenContext, StoreDir};
 use crate::types::{GroupId, LogIndex, ReplicaFailure, StorageError};
@@ -79,6 +81,7 @@ impl ManagedOpener {
             member: replica.member.node,
             owner: own_store::owner(replica),
             values: self.values.clone(),
+            cluster: replica.member.cluster,
             applied: replica.applied,
             dir,
             ..OpenContext::detached(replica.group, 1)
@@ -89,6 +92,11 @@ impl ManagedOpener {
 impl Opener<Managed> for ManagedOpener {
     fn trees(&self) -> &'static [TreeKind] {
         self.machine_type.trees
+    }
+
+    fn open_all(&self, calls: Vec<Borrowing<'_>>) {
+        let patience = if self.has_own_stores() { self.patience } else { Patience::default() };
+        (patience.run_all)(calls);
     }
 
     fn has_own_stores(&self) -> bool {

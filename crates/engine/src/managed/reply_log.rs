@@ -1,18 +1,20 @@
-//! The replies of sessions, in a file beside a store of the application's own.
+//! The replies of sessions and the messages for other groups, in a file beside a store of the application's own.
 //!
 //! ```text
 //! record:  length 4 | checksum 4 | session 8 | sequence 8 | reply
+//!      or  length 4 | checksum 4 | key length 8 | 0 8 | key and value of a row of the outbox
 //! ```
 //!
 //! After a crash, the store may be ahead of the checkpoint that holds the sessions. The commands in
-//! between cannot run again, so their replies are made durable here before the store commits.
+//! between cannot run again, so their replies and messages are made durable here before the store commits.
 
-use super::sessions::Session;
+use super::outbox::{self, Position};
+use super::sessions::{EARLIER, LATEST, Session};
 use crate::SessionId;
 use crate::codec::Reader;
 use crate::codec::checksum::crc32;
 use crate::machine::context::StoreDir;
-use crate::types::StorageError;
+use crate::types::{LogIndex, StorageError};
 use bytes::{BufMut, Bytes};
 use quorate_raft::buggify;
 use quorate_storage::btree::Tree;
@@ -31,21 +33,31 @@ pub(super) struct ReplyLog {
     end_max: u64,
     unsaved: Vec<u8>,
     recovered: BTreeMap<(SessionId, u64), Bytes>,
+    recovered_messages: BTreeMap<Position, (Bytes, Bytes)>,
 }
 
 impl ReplyLog {
     /// Reads the file if the store `is_ahead` of the sessions.
     pub fn open(dir: StoreDir, is_ahead: bool) -> Result<ReplyLog, StorageError> {
         let mut recovered = BTreeMap::new();
+        let mut recovered_messages = BTreeMap::new();
         if is_ahead && dir.disk().exists(&dir.location().join(REPLIES_FILE))? {
             let file = dir.open(REPLIES_FILE)?;
             let mut bytes = vec![0; file.len()? as usize];
             file.read_exact_at(&mut bytes, 0)?;
             let bytes = Bytes::from(bytes);
             let mut reader = Reader::new(&bytes);
-            recovered.extend(std::iter::from_fn(|| read_record(&mut reader)));
+
+            while let Some(((id, sequence), body)) = read_record(&mut reader) {
+                if sequence > 0 {
+                    recovered.insert((id, sequence), body);
+                } else if let Some((key, value)) = body.split_at_checked(id.0 as usize) {
+                    let row = (body.slice_ref(key), body.slice_ref(value));
+                    recovered_messages.extend(outbox::position_of(key).map(|at| (at, row)));
+                }
+            }
         }
-        Ok(ReplyLog { dir, end: 0, end_max: 0, unsaved: Vec::new(), recovered })
+        Ok(ReplyLog { dir, end: 0, end_max: 0, unsaved: Vec::new(), recovered, recovered_messages })
     }
 
     /// Returns the reply to a command that the store had applied when it was opened.
@@ -53,10 +65,24 @@ impl ReplyLog {
         self.recovered.remove(&(id, sequence)).map(|reply| Bytes::copy_from_slice(&reply))
     }
 
+    /// Returns the rows of the messages that the entry at `index` has sent, which the store had applied when
+    /// it was opened. One may be missing if a committed entry has acknowledged it.
+    pub fn recover_messages(&mut self, index: LogIndex) -> Vec<(Bytes, Bytes)> {
+        let of_entry = Position(index, 0)..=Position(index, u32::MAX);
+        self.recovered_messages.extract_if(of_entry, |_, _| true).map(|(_, row)| row).collect()
+    }
+
     /// Adds the session's latest reply.
     pub fn add(&mut self, id: SessionId, session: &Session) {
         let Some(reply) = &session.reply else { return };
-        let body = [&id.0.to_le_bytes()[..], &session.sequence.to_le_bytes(), reply].concat();
+        self.add_record([&id.0.to_le_bytes()[..], &session.sequence.to_le_bytes(), reply].concat());
+    }
+
+    pub fn add_message(&mut self, key: &[u8], value: &[u8]) {
+        self.add_record([&(key.len() as u64).to_le_bytes()[..], &[0; 8], key, value].concat());
+    }
+
+    fn add_record(&mut self, body: Vec<u8>) {
         self.unsaved.put_u32_le(body.len() as u32);
         self.unsaved.put_u32_le(crc32(&body));
         self.unsaved.extend(body);
@@ -74,10 +100,18 @@ impl ReplyLog {
         // The file has reached its limit, so rewrite it from the sessions.
         self.recovered.clear();
         self.unsaved.clear();
-        Session::for_each(&sessions.view(), |id, session| {
-            self.add(id, &session);
-            Ok(())
-        })?;
+        self.recovered_messages.clear();
+        let view = sessions.view();
+        for rows in [LATEST, EARLIER] {
+            Session::for_each(&view, rows, |id, session| {
+                self.add(id, &session);
+                Ok(())
+            })?;
+        }
+        for row in view.range(outbox::ROWS) {
+            let (key, value) = row?;
+            self.add_message(&key, &value);
+        }
 
         self.dir.remove_if_exists(TEMPORARY_FILE)?;
         self.end = 0;

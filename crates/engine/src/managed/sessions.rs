@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! 's' | id           →  TTL | expiry | sequence | digest | has reply | reply
+//! 'w' | id | number  →  the same, as it was after an earlier command in order
 //! 'e' | time | id    →  nothing
 //! ```
 //!
@@ -18,9 +19,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_raft::buggify;
 use quorate_storage::btree::{Tree, View};
 use std::fmt;
+use std::ops::Range;
+
+pub(super) const LATEST: Range<&str> = "s".."t";
+pub(super) const EARLIER: Range<&str> = "w".."x";
 
 /// Number of sessions that one log entry examines for expiry.
 const EXPIRIES_PER_ENTRY: usize = 1024;
+
+/// Number of commands in order whose replies a session keeps.
+const WINDOW: u64 = 256;
 
 /// The result of an operation.
 #[derive(PartialEq, Eq)]
@@ -64,6 +72,10 @@ fn session_key(id: SessionId) -> Vec<u8> {
     [&b"s"[..], &id.0.to_be_bytes()].concat()
 }
 
+fn window_key(id: SessionId, sequence: u64) -> Vec<u8> {
+    [&b"w"[..], &id.0.to_be_bytes(), &(sequence % WINDOW).to_be_bytes()].concat()
+}
+
 fn expiry_key(time_ms: u64, id: SessionId) -> Vec<u8> {
     [&b"e"[..], &time_ms.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }
@@ -104,6 +116,7 @@ impl SessionTable {
 
     /// Removes a session. Its `e` row stays until it is due.
     pub fn close(tree: &mut Tree, id: SessionId) -> Result<(), StorageError> {
+        tree.remove_range(window_key(id, 0)..=window_key(id, WINDOW - 1))?;
         tree.remove(&session_key(id)).map(drop)
     }
 
@@ -119,7 +132,7 @@ impl SessionTable {
             tree.remove(&row?.0)?;
         }
         self.due_ms = None;
-        Session::for_each(&view, |id, session| {
+        Session::for_each(&view, LATEST, |id, session| {
             if session.expires_ms > before_ms {
                 self.start(tree, id, &session, now_ms)
             } else {
@@ -152,9 +165,11 @@ impl SessionTable {
             };
             tree.remove(&expiry_key(time_ms, id))?;
             match Session::get(tree, id, now_ms)? {
-                Some(session) => tree.put(&expiry_key(session.expires_ms, id), Bytes::new(), true),
-                None => tree.remove(&session_key(id)),
-            }?;
+                Some(session) => {
+                    tree.put(&expiry_key(session.expires_ms, id), Bytes::new(), true)?;
+                }
+                None => SessionTable::close(tree, id)?,
+            }
         }
         *self = SessionTable::load(tree)?;
         Ok(())
@@ -171,14 +186,32 @@ impl Session {
         tree.get(&session_key(id))?.map(|item| Session::decode(&item.value)).transpose()
     }
 
+    /// Returns the session as it was after the command `sequence`, if that is in its window.
+    pub fn earlier(
+        tree: &Tree,
+        id: SessionId,
+        sequence: u64,
+    ) -> Result<Option<Session>, StorageError> {
+        let row = tree.get(&window_key(id, sequence))?;
+        let session = row.map(|item| Session::decode(&item.value)).transpose()?;
+        Ok(session.filter(|session| session.sequence == sequence))
+    }
+
+    /// Moves the latest command to the window, before the next one replaces it.
+    pub fn keep_in_window(&self, tree: &mut Tree, id: SessionId) -> Result<(), StorageError> {
+        tree.set(&window_key(id, self.sequence), &self.encode(0), true).map(drop)
+    }
+
+    /// Visits the sessions in `rows`, which are `LATEST` or `EARLIER`.
     pub fn for_each(
         view: &View,
+        rows: Range<&str>,
         mut visit: impl FnMut(SessionId, Session) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        for row in view.range("s".."t") {
+        for row in view.range(rows) {
             let (key, value) = row?;
-            let id = key[1..].try_into().map_err(|_| short_key(&key))?;
-            visit(SessionId(u64::from_be_bytes(id)), Session::decode(&value)?)?;
+            let id = key[1..].first_chunk().ok_or_else(|| short_key(&key))?;
+            visit(SessionId(u64::from_be_bytes(*id)), Session::decode(&value)?)?;
         }
         Ok(())
     }
@@ -199,11 +232,15 @@ impl Session {
     /// Stores the session with a new expiry, which it returns.
     pub fn renew(&self, tree: &mut Tree, id: SessionId, now_ms: u64) -> Result<u64, StorageError> {
         let expires_ms = now_ms.saturating_add(self.ttl_ms);
+        tree.set(&session_key(id), &self.encode(expires_ms), true).map(|_| expires_ms)
+    }
+
+    fn encode(&self, expires_ms: u64) -> BytesMut {
         let mut out = BytesMut::new();
         [self.ttl_ms, expires_ms, self.sequence].into_iter().for_each(|n| put_varint(&mut out, n));
         out.put_u32_le(self.digest);
         put_bool(&mut out, self.reply.is_some());
         out.put_slice(self.reply.as_deref().unwrap_or_default());
-        tree.put(&session_key(id), out.freeze(), true).map(|_| expires_ms)
+        out
     }
 }

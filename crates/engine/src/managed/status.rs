@@ -29,6 +29,8 @@ pub struct GroupStatus {
     pub bytes: u64,
     /// The size of the files of the application's own store, with any other copies that snapshots have made.
     pub store_bytes: u64,
+    /// The number of commands that the group has sent to other groups, and not yet seen applied.
+    pub outbox: u64,
     /// The application version to which the group has been migrated.
     pub version: u32,
     /// The progress of the other replicas. It is empty unless this member is the leader.
@@ -77,6 +79,7 @@ pub(super) fn of_groups(core: &Core<Managed>) -> Vec<GroupStatus> {
             last: raft.last.max(applied),
             bytes: group.used_bytes(),
             store_bytes: 0,
+            outbox: core.extension.outbox_messages(id),
             voters: raft.conf.voters.clone(),
             diverged: if core.extension.is_diverged(id) {
                 vec![core.config().node]

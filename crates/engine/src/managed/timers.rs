@@ -2,11 +2,13 @@
 //! have yet to be migrated or to reset their time.
 
 use super::HashStep;
+use super::outbox::Unacknowledged;
 use crate::types::GroupId;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// What the core knows of a group's replicated services.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub version: u32,
     pub epoch: u64,
@@ -14,6 +16,7 @@ pub struct Summary {
     pub due_ms: Option<u64>,
     /// See `EngineHash::next_step`.
     pub hash_step: Option<(HashStep, u64)>,
+    pub outbox: Option<Arc<Unacknowledged>>,
 }
 
 #[derive(Debug)]

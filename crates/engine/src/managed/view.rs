@@ -2,7 +2,7 @@
 
 use super::header::Skipped;
 use super::open_stores::{OpenView, Slot};
-use super::{AnyView, Command, RequestError};
+use super::{AnyView, Command, Operation, RequestError, command};
 use crate::codec::command_batch;
 use crate::types::{Entry, EntryKind, Error, LogIndex, Payload, StorageError};
 use bytes::Bytes;
@@ -17,6 +17,8 @@ use std::sync::{Arc, Weak};
 pub struct Indexed<V> {
     pub(super) view: V,
     pub(super) index: LogIndex,
+    /// No command after this index has changed the state.
+    pub(crate) changed_at: LogIndex,
     pub(super) time_ms: u64,
     pub(super) version: u32,
     pub(crate) is_unused: bool,
@@ -77,9 +79,13 @@ impl<V> Indexed<V> {
                     proposal.map_err(|_| Error::UndecodableCommand)?.payload
                     && skipped.commands.binary_search(&(entry.index, position)).is_err()
                 {
-                    commands.extend(
-                        logged.operation.command().map(|command| (entry.index, command.clone())),
-                    );
+                    let applied = match logged.operation {
+                        Operation::ApplyMany(all) => {
+                            command::split(&all).map(|it| all.slice_ref(it)).collect()
+                        }
+                        other => Vec::from_iter(other.command().cloned()),
+                    };
+                    commands.extend(applied.into_iter().map(|command| (entry.index, command)));
                 }
             }
         }
@@ -108,10 +114,10 @@ impl Indexed<AnyView> {
     }
 
     fn with_view<V: Clone + 'static>(&self, (view, attachment): OpenView) -> Option<Indexed<V>> {
-        let &Indexed { index, time_ms, version, is_unused, .. } = self;
+        let &Indexed { index, changed_at, time_ms, version, is_unused, .. } = self;
         let view = view.downcast_ref::<V>()?.clone();
         let skipped = self.skipped.clone();
-        Some(Indexed { view, index, time_ms, version, is_unused, skipped, attachment })
+        Some(Indexed { view, index, changed_at, time_ms, version, is_unused, skipped, attachment })
     }
 }
 

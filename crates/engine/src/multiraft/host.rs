@@ -43,12 +43,25 @@ use std::sync::Arc;
 pub struct TrimPolicy {
     /// Entries kept below the applied index for slow followers.
     pub keep_entries: u64,
-    /// Maximum total bytes of the entries that are kept for slow followers. This limit takes
+    /// Maximum total bytes of those entries, which the awake groups share equally. This limit takes
     /// precedence over `keep_entries`.
     pub keep_bytes: u64,
     /// Minimum number of entries to trim at once, while the log is within `keep_bytes`. A smaller trim is
     /// not worth a WAL record.
     pub step_entries: u64,
+    /// What all logs together may keep beyond that (`core::trim::budget`).
+    pub budget_bytes: u64,
+    pub catch_up: CatchUp,
+}
+
+/// For how long a log keeps more than `TrimPolicy::keep_entries` for a follower that needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    Never,
+    /// Beyond that, a snapshot is cheaper.
+    WhileSmallerThanState,
+    /// For states whose size the engine does not know.
+    WithinBudget,
 }
 
 /// Drives all Raft replicas of one node, and batches their WAL writes. The module documentation
@@ -314,14 +327,20 @@ impl Host {
         self.slots[&group].sizes.index_with_at_most(bytes)
     }
 
+    /// See `LogSizes::bytes_after`.
+    pub(crate) fn bytes_after(&self, group: GroupId, index: LogIndex) -> u64 {
+        self.slots[&group].sizes.bytes_after(index)
+    }
+
     /// Trims the group's Raft log up to `held`, the highest index that both of the store's
     /// checkpoints cover. Recent entries are kept for slow followers, as `TrimPolicy` specifies,
     /// unless `is_short` is set (for example, because disk space is short).
     pub fn trim(&mut self, group: GroupId, held: LogIndex, is_short: bool) {
         let policy = if is_short {
-            TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 }
+            TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1, ..self.policy }
         } else {
-            self.policy
+            let keep_bytes = self.policy.keep_bytes / self.awake.len().max(1) as u64;
+            TrimPolicy { keep_bytes, ..self.policy }
         };
 
         let Some(slot) = self.slots.get_mut(&group) else { return };

@@ -33,6 +33,6 @@ pub(crate) mod repair_message;
 pub mod trim;
 pub mod wire;
 
-pub use host::{Host, TrimPolicy};
+pub use host::{CatchUp, Host, TrimPolicy};
 pub use output::{ApplyJob, BatchId, HostOutput, LogRead, SoftState, WalBatch};
 pub use wire::NodeMessage;

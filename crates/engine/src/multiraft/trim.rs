@@ -76,6 +76,12 @@ impl LogSizes {
         *self = LogSizes::default();
     }
 
+    /// Returns the size of the entries after `index`, which may be too high by one sampling interval.
+    pub fn bytes_after(&self, index: LogIndex) -> u64 {
+        let at = self.marks.partition_point(|&(marked, _)| marked <= index);
+        self.marks.get(at.saturating_sub(1)).map_or(0, |&(_, sum)| self.total - sum)
+    }
+
     /// Returns an index up to which to trim the log so that at most `bytes` of entries remain. It
     /// is the lowest such index among the samples, or zero if the whole log already fits.
     pub fn index_with_at_most(&self, bytes: u64) -> LogIndex {

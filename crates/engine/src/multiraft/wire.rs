@@ -20,6 +20,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 #[cfg(test)]
 use proptest::prelude::{BoxedStrategy, Strategy};
 
+/// A group, and the hashes of the sender's replica.
+pub type HashReport = (GroupId, Vec<(LogIndex, u64)>);
+
 /// The tags (first bytes) that are reserved for messages of the state machine's extension.
 pub const EXTENSION_TAGS: [u8; 3] = [5, 6, 23];
 
@@ -59,6 +62,8 @@ pub enum NodeMessage {
         /// Hashes at sampled indexes in ascending order, ending with the replica's latest.
         hashes: Vec<(LogIndex, u64)>,
     },
+    /// The `StateHashes` of one tick, for all the groups that the receiver leads.
+    HashReports(Vec<HashReport>),
     /// The reply to `MembershipRequest` if the leader's checks refused the change. An accepted change
     /// is answered when its entry is applied.
     MembershipRefused {
@@ -134,6 +139,8 @@ wire_table! {
         20 => Health(report: Boxed<Nested>), since ClusterVersion::V5;
         21 => ReplicaDiffers { member: Varint }, since ClusterVersion::V5;
         22 => Shortfall(shortfall: Boxed<Nested>), since ClusterVersion::V6;
+        24 => HashReports(reports: List<(Varint, List<(Varint, Fixed64), 9>), 2>),
+            since ClusterVersion::V6;
         verbatim Extension, since ClusterVersion::V1;
     }
 }

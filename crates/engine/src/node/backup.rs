@@ -1,5 +1,7 @@
 //! Saving backups, and the two ways to recover a cluster that has lost its quorum.
 
+mod cut;
+
 use super::group::is_home;
 use super::{Config, Group, Node, StartError, identity};
 use crate::boot::force_new_cluster::{Tail, stand_alone};
@@ -8,18 +10,20 @@ use crate::boot::{BootError, Bootstrap};
 use crate::cluster::membership::cluster_id;
 use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
-use crate::effects::jobs::ApplyWorkerJob;
 use crate::io::{Disk, Entropy, OsDisk, TaskKind, biased_select, tokio_backend::OsEntropy};
-use crate::managed::backup::{BackupError, BackupWriter, Backups, Pinned, restore, saved_groups};
+use crate::managed::backup::{BackupError, BackupWriter, Backups, restore, saved_groups};
 use crate::managed::{GroupStatus, MachineType, RECOVERY_GAP, RequestError, Settings};
-use crate::types::callback::Callback;
-use crate::types::{ClusterId, GroupId, Incarnation, LogIndex, NodeId};
+use crate::types::{ClusterId, GroupId, Incarnation, NodeId};
 use crate::{Error, StateMachine};
+use cut::Cut;
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+
+/// How often a backup begins, if groups are created, deleted or moved meanwhile.
+const ATTEMPTS: usize = 8;
 
 /// The groups that a backup is to have.
 enum Selection {
@@ -35,19 +39,20 @@ impl<M> Node<M>
 where
     M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
 {
-    /// Saves every group to the file `path`, while the member keeps serving. The backup includes
-    /// every command that was acknowledged before the call, so this needs a quorum.
+    /// Saves every group to the file `path`, including those on other members. The backup has all groups as
+    /// they were at one moment during the call, so each needs a quorum. To find such a moment, every member
+    /// holds back new commands, usually for a few milliseconds.
     ///
     /// The call restores each group on trial, in a temporary directory beside the file, and compares its
     /// [`state_hash`](StateMachine::state_hash) with the original's. Only then does it replace the file,
-    /// atomically. If this member lacks a replica of a group, it fails with [`BackupError::Incomplete`].
+    /// atomically.
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), BackupError> {
         self.root.save(path.as_ref().into(), Selection::All).await.map(drop)
     }
 
     /// Like [`backup`](Self::backup), but leaves out the named groups that this member cannot serve: those
     /// on other members or without a quorum, and those whose replica has failed or differs. Returns their
-    /// names. A restore must find them in other members' files.
+    /// names. A restore must find them in other files, which are of other moments.
     pub async fn backup_hosted(&self, path: impl AsRef<Path>) -> Result<Vec<String>, BackupError> {
         self.root.save(path.as_ref().into(), Selection::Hosted).await
     }
@@ -154,6 +159,16 @@ fn force_new_cluster(
     Ok([lost, left_out].concat())
 }
 
+/// Returns whether both states list the same groups, and if `compares_homes`, on the same members.
+fn has_same_groups(before: &ClusterState, after: &ClusterState, compares_homes: bool) -> bool {
+    let listed = |state: &ClusterState| {
+        let homes = |id| state.catalogue.placement(id).map(|placement| placement.homes.clone());
+        let group = |(id, _): (&GroupId, _)| (*id, homes(*id).filter(|_| compares_homes));
+        Vec::from_iter(saved_groups(state).map(group))
+    };
+    listed(before) == listed(after)
+}
+
 fn offline_core(cluster: ClusterId, node: NodeId) -> CoreConfig {
     let nonzero = || OsEntropy.u64().max(1);
     CoreConfig::new(cluster, node, Incarnation(nonzero()), nonzero())
@@ -167,7 +182,7 @@ impl<M: StateMachine> Group<M> {
         self.root().save(path.as_ref().into(), Selection::Replica(self.id())).await.map(drop)
     }
 
-    fn failed(&self, error: RequestError) -> BackupError {
+    pub(super) fn failed(&self, error: RequestError) -> BackupError {
         BackupError::Request { group: self.name().to_string(), error }
     }
 
@@ -192,6 +207,21 @@ impl<M: StateMachine> Group<M> {
         path: &Path,
         selection: &Selection,
     ) -> Result<Vec<String>, BackupError> {
+        for _ in 1..ATTEMPTS {
+            if let Some(missing) = self.try_backup(path, selection).await? {
+                return Ok(missing);
+            }
+        }
+        let missing = self.try_backup(path, selection).await?;
+        missing.ok_or_else(|| self.failed(RequestError::Unanswered(Error::Timeout)))
+    }
+
+    /// Returns `None` if the backup must begin again, because its groups are no longer those of the cluster.
+    async fn try_backup(
+        &self,
+        path: &Path,
+        selection: &Selection,
+    ) -> Result<Option<Vec<String>>, BackupError> {
         let needs_quorum = !matches!(selection, Selection::Replica(_));
         if needs_quorum {
             self.barrier().await.map_err(|error| self.failed(error))?;
@@ -206,33 +236,48 @@ impl<M: StateMachine> Group<M> {
         let cluster = (shared.cluster, self.member.cluster_name.as_str());
         let mut writer = BackupWriter::create(disk, path, nonce, cluster, &root)?;
 
-        for group in groups {
-            let may_skip = matches!(selection, Selection::Hosted) && group.id() != GroupId::ROOT;
-            let pinned = match diverged.contains(&group.id()) {
-                true => Err(RequestError::Diverged),
-                false => group.pin(needs_quorum).await,
-            };
-            let pinned = match pinned {
-                Ok(pinned) => pinned,
-                Err(error) if may_skip && !shared.is_stopping() => {
-                    tracing::warn!(group = group.name(), %error, "leaving a group out of a backup");
-                    missing.push(group.name().to_string());
-                    continue;
-                }
-                Err(error) => return Err(group.failed(error)),
-            };
+        let (wrong, mut groups): (Vec<_>, Vec<_>) =
+            groups.into_iter().partition(|group| diverged.contains(&group.id()));
+        let mut unread = Vec::from_iter(wrong.into_iter().map(|it| (it, RequestError::Diverged)));
+        let has_too_many_stores =
+            self.machine_type.restore.is_some() && groups.len() > self.member.open_stores_max;
 
-            let added = writer.add(pinned, self.machine_type);
-            if added.as_ref().is_err_and(|error| error.is_damaged_page()) {
-                shared.read_failed(added.expect_err("it was just checked"));
-                return Err(group.failed(Error::Damaged.into()));
-            }
-            added?;
+        let mut cut = Cut::new(self);
+        if needs_quorum {
+            unread.extend(cut.add(groups).await);
+        } else if let Some(group) = groups.pop() {
+            cut.add_replica(group).await?;
         }
+
+        let saved = async {
+            for (group, error) in unread {
+                let may_skip =
+                    matches!(selection, Selection::Hosted) && group.id() != GroupId::ROOT;
+                if !may_skip || shared.is_stopping() {
+                    return Err(group.failed(error));
+                }
+                tracing::warn!(group = group.name(), %error, "leaving a group out of a backup");
+                missing.push(group.name().to_string());
+            }
+
+            if has_too_many_stores {
+                cut.write_ahead(&mut writer).await?;
+            }
+            if needs_quorum { cut.make().await } else { Ok(()) }
+        };
+        let saved = saved.await;
+
+        let now = self.member.cluster_state();
+        if needs_quorum && !has_same_groups(&root, &now, saved.is_err()) {
+            return Ok(None);
+        }
+        saved?;
+        cut.write(&mut writer).await?;
+        drop(cut);
 
         let settings = Settings::new(self.machine_type, self.member.context.clone());
         writer.finish(shared.node, &settings)?;
-        Ok(missing)
+        Ok(Some(missing))
     }
 
     /// Asks the core, which learns a tick before `check_usable` that a replica differs.
@@ -271,6 +316,7 @@ impl<M: StateMachine> Group<M> {
             let name = &entry.keyspace.name;
             let is_selected = match selection {
                 Selection::Named(names) => names.contains(name),
+                Selection::All if self.shared().may_forward() => true,
                 _ => is_home(entry, self.shared().node),
             };
             if is_selected {
@@ -285,27 +331,5 @@ impl<M: StateMachine> Group<M> {
 
         selected.push(self.clone());
         Ok((selected, missing))
-    }
-
-    async fn pin(&self, needs_quorum: bool) -> Result<Pinned, RequestError> {
-        self.check_hosted()?;
-        self.check_usable()?;
-        if needs_quorum {
-            self.barrier().await?;
-        }
-
-        let (sender, receiver) = oneshot::channel();
-        let callback = Callback::new(|pinned| drop(sender.send(pinned)));
-        self.shared().state.send(ApplyWorkerJob::PinForBackup(self.id(), callback));
-        let pinned = biased_select! {
-            pinned = receiver => pinned.ok().flatten(),
-            () = self.shared().stopping() => None,
-        };
-
-        // The replica may have been replaced by an empty one since the barrier.
-        self.check_hosted()?;
-        self.check_usable()?;
-        let pinned = pinned.filter(|it| it.pin.meta.index > LogIndex::ZERO);
-        Ok(Pinned(pinned.ok_or(Error::Damaged)?))
     }
 }

@@ -6,6 +6,7 @@ use crate::boot::{BootConfig, Bootstrap};
 use crate::core::config::CoreConfig;
 use crate::io::descriptors;
 use crate::managed::{MachineType, Managed, Settings};
+use crate::multiraft::CatchUp;
 use crate::tls::TlsContext;
 use crate::types::{Url, limits};
 use std::path::PathBuf;
@@ -74,6 +75,9 @@ pub struct Config {
     pub log_retention: Duration,
     /// How many bytes of each group's log `log_retention` may keep. Default: 1 MiB.
     pub log_retention_bytes: u64,
+    /// How many bytes of checkpointed entries all logs together may keep, for members that lag and for
+    /// `log_retention`. The latter gets at most half, or `log_retention_bytes` if that is more. Default: 1 GiB.
+    pub log_budget_bytes: u64,
     /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
     pub evict_after: Duration,
     /// How long a member may be unreachable before its replicas are recreated on other members.
@@ -161,6 +165,7 @@ impl Config {
             open_stores_max: 0,
             log_retention: Duration::from_secs(600),
             log_retention_bytes: 1 << 20,
+            log_budget_bytes: limits::LOG_BUDGET_BYTES,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             command_bytes_max: limits::REQUEST_BYTES_DEFAULT,
@@ -299,6 +304,13 @@ impl Config {
         context.map(Some).map_err(|error| StartError::Config(format!("tls: {error}")))
     }
 
+    pub(super) fn open_stores_max(&self) -> usize {
+        match self.open_stores_max {
+            0 => (descriptors::limit() / DESCRIPTORS_PER_STORE).max(1),
+            count => count,
+        }
+    }
+
     /// Builds the configuration for `boot` from these settings and `core`, which already holds the
     /// member's identity.
     pub(super) fn boot_config(
@@ -317,13 +329,14 @@ impl Config {
         core.lost_ms = ms(self.replace_after);
         core.upgrade.hold = !self.auto_finalize_upgrade;
         core.learners_max = self.learners_max;
+        core.trim.budget_bytes = self.log_budget_bytes;
+        if machine_type.restore.is_some() {
+            core.trim.catch_up = CatchUp::WithinBudget;
+        }
 
         let mut boot = BootConfig::<Managed>::new(&self.data_dir, core, bootstrap);
         boot.extension = Settings::new(machine_type, self.context.clone());
-        boot.extension.open_stores_max = match self.open_stores_max {
-            0 => (descriptors::limit() / DESCRIPTORS_PER_STORE).max(1),
-            count => count,
-        };
+        boot.extension.open_stores_max = self.open_stores_max();
         boot.store.cache_bytes = self.cache_bytes;
         boot.checkpoint.buffer_bytes = limits::buffer_bytes(self.cache_bytes);
         boot.checkpoint.fold_ms = ms(self.evict_after);

@@ -1,5 +1,8 @@
 //! Writes, reads and leadership of one Raft group.
 
+mod joining;
+mod leading;
+mod ordered;
 mod recovery;
 pub(super) mod versions;
 pub(super) mod watch;
@@ -29,14 +32,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A handle to this member's replica of one group, from [`Node::group`](crate::Node::group).
+/// A handle to one group, from [`Node::group`](crate::Node::group).
 ///
 /// It is cheap to clone and to keep. It does not keep an idle group in memory: the next request
 /// loads an evicted group again.
+///
+/// With [`ROUTING`](StateMachine::ROUTING), commands, sessions and queries work on every member. Views, watches
+/// and streams are of this member's replica, and fail with [`RequestError::NotHosted`] while it has none.
 pub struct Group<M: StateMachine> {
     pub(super) member: Arc<Handle>,
     id: GroupId,
     name: Arc<str>,
+    latest: Arc<joining::Latest>,
     // These need bounds on `M` that only `Node` has.
     pub(super) machine_type: &'static MachineType,
     encode: fn(&M::Command) -> Option<Bytes>,
@@ -53,6 +60,7 @@ impl<M: StateMachine> Group<M> {
             member,
             id: GroupId::ROOT,
             name: ROOT_GROUP_NAME.into(),
+            latest: Arc::default(),
             machine_type: MachineType::of::<M>(),
             encode: encode_serde,
             decode: decode_serde,
@@ -62,7 +70,13 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the handle of another group on this member.
     pub(super) fn sibling(&self, id: GroupId, name: &str) -> Group<M> {
-        Group { member: self.member.clone(), id, name: name.into(), ..*self }
+        Group {
+            member: self.member.clone(),
+            id,
+            name: name.into(),
+            latest: Arc::default(),
+            ..*self
+        }
     }
 
     /// Returns the group's ID, which is never reused in its cluster.
@@ -76,7 +90,8 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Replicates `command`, and returns the state machine's reply once a quorum has synced the
-    /// command to disk and this member has applied it. A follower forwards it to the leader.
+    /// command to disk and this member has applied it, or the one that [`ROUTING`](StateMachine::ROUTING)
+    /// has taken it to. A follower forwards it to the leader.
     ///
     /// One call applies the command at most once. If [`RequestError::is_outcome_unknown`] is true,
     /// or the future is dropped, the command may still be applied later. After an error that
@@ -90,7 +105,6 @@ impl<M: StateMachine> Group<M> {
     ///
     /// The call may be retried freely: an unused session just expires.
     pub async fn open_session(&self, ttl: Duration) -> Result<SessionId, RequestError> {
-        self.check_usable()?;
         let id = SessionId(self.shared().io.entropy.u64());
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.submit(Operation::OpenSession { id, ttl_ms }, 1).await.map(|_| id)
@@ -121,36 +135,63 @@ impl<M: StateMachine> Group<M> {
         command: M::Command,
         operation: impl FnOnce(Bytes) -> Operation,
     ) -> Result<M::Reply, RequestError> {
-        self.check_usable()?;
         let encoded = (self.encode)(&command).ok_or(Error::UndecodableCommand)?;
         let version = M::command_version(&command);
         drop(command);
-        let reply = self.submit(operation(encoded), version).await?.expect("a command's reply");
-        Ok(reply.downcast::<M::Reply>().expect("a member has one state machine").into_inner())
+        Ok(self.submit(operation(encoded), version).await?.expect("a command's reply"))
     }
 
-    pub(super) async fn submit(
+    async fn submit(
         &self,
         operation: Operation,
         command_version: u32,
-    ) -> Result<Option<AnyReply>, RequestError> {
-        self.check_hosted()?;
+    ) -> Result<Option<M::Reply>, RequestError> {
+        match M::ROUTING.replies {
+            // Boxed, so that a state machine without routing has the smaller future.
+            Some(_) => Box::pin(self.route(operation, command_version)).await,
+            None => self.submit_here(operation, command_version).await,
+        }
+    }
+
+    /// Submits an operation to this member's replica.
+    pub(super) async fn submit_here(
+        &self,
+        operation: Operation,
+        command_version: u32,
+    ) -> Result<Option<M::Reply>, RequestError> {
+        self.check_usable()?;
         let needs = Needs::of(self.machine_type, &operation, command_version);
         if needs.has_time || M::VERSION > 1 {
+            self.check_hosted()?;
             // Boxed, so that this rare path does not enlarge the future of every proposal.
             Box::pin(self.prepare(needs)).await?;
         }
 
         let is_repeatable = !matches!(operation, Operation::Apply(_));
-        let propose = |token| Action::Propose { group: self.id, token, command: operation.into() };
-        let answer = self.member.shared.request(None, propose).await;
-        match answer.map_err(|error| self.explain(error, is_repeatable)) {
-            Ok(AnswerOf::Applied { response, .. }) => Ok(response),
-            Ok(other) => unreachable!("a proposal was answered with {other:?}"),
+        let reply = match operation {
+            Operation::Apply(command) if self.may_join(&command) => {
+                self.propose_joined(command, command_version).await.map(Some)
+            }
+            operation => self.propose_alone(operation).await,
+        };
+
+        let typed = |reply: AnyReply| reply.downcast::<M::Reply>().map(|it| it.into_inner());
+        match reply {
+            Ok(reply) => Ok(reply.map(|it| typed(it).expect("a member has one state machine"))),
+            Err(error @ RequestError::NotHosted { .. }) => Err(error),
             Err(error) => {
                 self.shared().frontend.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
-                Err(error)
+                Err(self.explain(error, is_repeatable))
             }
+        }
+    }
+
+    async fn propose_alone(&self, operation: Operation) -> Result<Option<AnyReply>, RequestError> {
+        self.check_hosted()?;
+        let propose = |token| Action::Propose { group: self.id, token, command: operation.into() };
+        match self.member.shared.request(None, propose).await? {
+            AnswerOf::Applied { response, .. } => Ok(response),
+            other => unreachable!("a proposal was answered with {other:?}"),
         }
     }
 
@@ -384,6 +425,14 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
+    /// Returns whether this member serves the group.
+    pub(super) fn is_home(&self) -> bool {
+        let shared = self.shared();
+        let is_listed = |entry: &Arc<CatalogueEntry>| is_home(entry, shared.node);
+        self.id == GroupId::ROOT
+            || lock(&shared.root).catalogue.groups.get(&self.id).is_some_and(is_listed)
+    }
+
     /// Like `check_hosted`, but also fails during an import. The core checks that for its own requests.
     fn check_served(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
@@ -406,9 +455,13 @@ pub(super) struct Backoff<'a> {
 }
 
 impl Backoff<'_> {
+    pub fn is_over(&self) -> bool {
+        self.member.shared.io.clock.now() >= self.until
+    }
+
     /// Pauses, or returns false if the time is up.
     pub async fn wait(&mut self) -> Result<bool, Error> {
-        if self.member.shared.io.clock.now() >= self.until {
+        if self.is_over() {
             return Ok(false);
         }
         self.member.sleep(self.pause).await?;
@@ -434,7 +487,8 @@ pub(super) fn hosts(state: &ClusterState, group: GroupId) -> Vec<Member> {
 
 impl<M: StateMachine> Clone for Group<M> {
     fn clone(&self) -> Group<M> {
-        Group { member: self.member.clone(), name: self.name.clone(), ..*self }
+        let (name, latest) = (self.name.clone(), self.latest.clone());
+        Group { member: self.member.clone(), name, latest, ..*self }
     }
 }
 

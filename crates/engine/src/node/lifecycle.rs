@@ -8,6 +8,8 @@ use super::config::{Urls, ms};
 use super::diverged::DivergedGroups;
 use super::frontend::{NodeFrontend, clock_offset_ms};
 use super::identity;
+use super::link::Links;
+use super::turns::Turns;
 use super::{Config, ExitError, StartError};
 use crate::Context;
 use crate::boot::force_record::ForceRecord;
@@ -17,7 +19,7 @@ use crate::cluster::state::ClusterState;
 use crate::core::config::CoreConfig;
 use crate::effects::action::Action;
 use crate::io::tasks::Threads;
-use crate::io::threads::{abort_on_panic, run_briefly};
+use crate::io::threads::{abort_on_panic, run_briefly, run_side_by_side};
 use crate::io::{Io, TaskKind, biased_select, tokio_backend};
 use crate::managed::{MachineType, Patience, VersionError};
 use crate::runtime::shared::{ExitReason, Shared, lock};
@@ -26,10 +28,11 @@ use crate::runtime::tasks::Running;
 use crate::runtime::{self, OpenError, PeerConfig};
 use crate::tls::PeerNet;
 use crate::transport::first_contact::FirstContact;
+use crate::types::version::ClusterVersion;
 use crate::types::{Error, Incarnation, Url};
 use quorate_storage::wal::WalOptions;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
@@ -48,8 +51,15 @@ pub(super) struct Handle {
     pub stores: Option<PathBuf>,
     pub heartbeat: Duration,
     pub auto_finalize_upgrade: bool,
-    /// Whether the cluster is known to be at cluster version 3 or later.
-    pub has_services: AtomicBool,
+    pub command_bytes_max: usize,
+    /// How many stores of the application's own may be open.
+    pub open_stores_max: usize,
+    pub links: Links,
+    pub turns: Turns,
+    /// A cluster version that is known to be in force.
+    known_version: AtomicU32,
+    /// Whether this is the application's handle, and not that of the member's own tasks.
+    is_owner: bool,
     /// Whether the application version of a new cluster has been chosen, or the cluster is not new.
     pub is_settled: AtomicBool,
     /// Held while that version is being chosen.
@@ -89,11 +99,33 @@ impl Handle {
             stores: None,
             heartbeat: config.heartbeat_interval,
             auto_finalize_upgrade: config.auto_finalize_upgrade,
-            has_services: false.into(),
+            command_bytes_max: config.command_bytes_max,
+            open_stores_max: config.open_stores_max(),
+            links: Links::default(),
+            turns: Turns::default(),
+            known_version: 1.into(),
+            is_owner: true,
             is_settled: false.into(),
             settling: Mutex::new(()),
             opening: Arc::new(Semaphore::new(STORE_THREADS)),
             signals,
+        }
+    }
+
+    /// Returns a handle that does not keep the member running.
+    pub fn for_own_tasks(&self, config: &Config) -> Handle {
+        let mut handle = Handle::new(self.shared.clone(), config, self.signals.clone());
+        handle.is_owner = false;
+        handle
+    }
+
+    /// Takes no lock once the answer has been true.
+    #[inline]
+    pub fn has_cluster_version(&self, version: ClusterVersion) -> bool {
+        self.known_version.load(Ordering::Relaxed) >= version.0 || {
+            let current = lock(&self.shared.root).version;
+            self.known_version.fetch_max(current.0, Ordering::Relaxed);
+            current >= version
         }
     }
 
@@ -174,7 +206,9 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.stop();
+        if self.is_owner {
+            self.stop();
+        }
     }
 }
 
@@ -196,7 +230,8 @@ fn run(machine_type: &'static MachineType, config: &Config, started: Started) {
             net,
             ..tokio_backend::io_with_threads(runtime.handle().clone(), Threads { apply })
         };
-        open(machine_type, io, config, &urls, WalOptions::default(), Patience(run_briefly)).await
+        let patience = Patience { run: run_briefly, run_all: run_side_by_side };
+        open(machine_type, io, config, &urls, WalOptions::default(), patience).await
     };
     let running = match runtime.block_on(opening) {
         Ok(running) => running,

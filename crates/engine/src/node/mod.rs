@@ -10,16 +10,20 @@ mod connections;
 mod counters;
 mod diverged;
 mod error;
+mod forwarding;
 mod frontend;
 mod group;
 mod identity;
 mod import;
 mod lifecycle;
+mod link;
 mod log;
 mod membership;
 mod metrics;
+mod pins;
 mod placement;
 mod status;
+mod turns;
 
 pub use crate::node::group::watch::{Commands, Watch};
 pub use config::{Config, PeerTls};
@@ -66,8 +70,13 @@ where
     /// Panics if [`StateMachine::open`] panics for the default group during the start. A later panic in
     /// that group aborts the process.
     pub async fn start(config: Config) -> Result<Node<M>, StartError> {
-        let member = Arc::new(Handle::start(MachineType::of::<M>(), config).await?);
-        Ok(Node { root: Group::root_of(member) })
+        let member = Handle::start(MachineType::of::<M>(), config.clone()).await?;
+        Ok(Node::around(member, &config))
+    }
+
+    fn around(member: Handle, config: &Config) -> Node<M> {
+        forwarding::serve::start(Group::<M>::root_of(Arc::new(member.for_own_tasks(config))));
+        Node { root: Group::root_of(Arc::new(member)) }
     }
 
     /// Like `start`, but on a simulator's `io`, and with WAL segments of the given size.
@@ -78,9 +87,8 @@ where
         config: Config,
         segment_bytes: u64,
     ) -> Result<Node<M>, StartError> {
-        let member =
-            Arc::new(Handle::start_on(MachineType::of::<M>(), io, config, segment_bytes).await?);
-        Ok(Node { root: Group::root_of(member) })
+        let member = Handle::start_on(MachineType::of::<M>(), io, config.clone(), segment_bytes);
+        Ok(Node::around(member.await?, &config))
     }
 
     /// Returns this member's ID.
@@ -135,11 +143,20 @@ where
     }
 
     /// Returns a handle to the group with this name, and loads the group if it was evicted from
-    /// memory. Fails with [`RequestError::NotHosted`] if the group's replicas are on other members.
+    /// memory. Without [`ROUTING`](StateMachine::ROUTING), it fails with [`RequestError::NotHosted`] if the
+    /// group's replicas are on other members.
     ///
     /// The lookup takes time linear in the number of groups, so keep the handle. It needs no quorum, and so
     /// can find a group that has just been deleted through another member.
     pub async fn group(&self, name: &str) -> Result<Group<M>, RequestError> {
+        let group = self.look_up(name).await?;
+        match group.load().await {
+            Err(RequestError::NotHosted { .. }) if M::ROUTING.replies.is_some() => Ok(group),
+            loaded => loaded.map(|_| group),
+        }
+    }
+
+    async fn look_up(&self, name: &str) -> Result<Group<M>, RequestError> {
         let member = &self.root.member;
         self.root.wait_current().await?;
         let cluster = member.cluster_state();
@@ -150,9 +167,7 @@ where
             // look the name up again with a linearizable read.
             None => self.find_group(name).await?,
         };
-        let group = self.root.sibling(id, name);
-        group.load().await?;
-        Ok(group)
+        Ok(self.root.sibling(id, name))
     }
 
     /// Returns the names of all groups except the default one, in order of creation. The list is

@@ -6,6 +6,7 @@
 mod failures;
 pub mod peers;
 mod repair;
+pub mod routing;
 pub mod slots;
 
 use super::Frontend;

@@ -48,9 +48,12 @@ pub const WAL_TAIL_ENTRIES: u64 = 400_000;
 /// catch up without a snapshot. etcd also keeps 5,000.
 pub const TRIM_KEEP_ENTRIES: u64 = 5_000;
 
-/// Total size in bytes of the applied entries that are kept for slow followers when a Raft log is
-/// trimmed.
-pub const TRIM_KEEP_BYTES: u64 = 64 << 20;
+/// Total size in bytes of those entries, in all of a member's groups together, while no follower is known
+/// to need them.
+pub const TRIM_KEEP_BYTES: u64 = 16 << 20;
+
+/// Total size in bytes of the checkpointed entries that a member keeps for lagging followers and for streams.
+pub const LOG_BUDGET_BYTES: u64 = 1 << 30;
 
 /// Maximum bytes of messages queued for one peer. This is enough for two groups that each have the
 /// maximum amount of appends in flight, or for the traffic of many idle groups.

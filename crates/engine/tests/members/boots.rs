@@ -17,6 +17,7 @@ fn config(incarnation: u64) -> BootConfig {
 fn keeps_little(config: &mut BootConfig) {
     config.checkpoint.tail_entries = 5;
     config.core.trim.keep_entries = 2;
+    config.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
     config.core.trim.step_entries = 1;
 }
 

@@ -34,6 +34,7 @@ fn a_snapshot_that_does_not_fit_is_fetched_when_there_is_room() {
     let mut cluster = Cluster::settled(3, 1, |config| {
         small_reserve(config);
         (config.core.trim.keep_entries, config.core.trim.step_entries) = (1, 1);
+        config.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
     });
     let leader = cluster.leader(ROOT).unwrap();
     let full = cluster.others(leader)[0];

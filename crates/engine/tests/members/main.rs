@@ -12,6 +12,7 @@ mod full_disk;
 mod idle_groups;
 mod leader_changes;
 mod leadership;
+mod logs;
 mod machine;
 mod neighbours;
 mod placement;
@@ -59,4 +60,5 @@ const ROOT: GroupId = GroupId::ROOT;
 fn short_log(config: &mut BootConfig) {
     config.checkpoint.tail_entries = 20;
     (config.core.trim.keep_entries, config.core.trim.step_entries) = (10, 5);
+    config.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
 }

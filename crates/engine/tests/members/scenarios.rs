@@ -217,6 +217,7 @@ fn members_come_as_learners_and_go() {
     let mut cluster = Cluster::settled(3, 1, |config| {
         config.core.healthy_ms = 100;
         config.core.trim.keep_entries = 10;
+        config.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
         config.core.trim.step_entries = 5;
     });
     let leader = cluster.leader(ROOT).unwrap();

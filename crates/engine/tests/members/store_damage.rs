@@ -131,6 +131,7 @@ fn an_idle_member_replaces_a_damaged_segment_once_its_disk_has_space() {
 fn a_leader_keeps_its_log_for_a_member_that_it_repairs() {
     let mut cluster = Cluster::settled(3, 1, |it| {
         (it.core.trim.keep_entries, it.core.trim.step_entries) = (2, 1);
+        it.core.trim.catch_up = quorate_engine::multiraft::CatchUp::Never;
         it.checkpoint.tail_entries = 2;
     });
     cluster.run(1_000);

@@ -12,8 +12,12 @@ use super::view::View;
 use super::{content_hash, delete, inline, insert, pack, relocate, spill};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
+use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// Number of keys that `Tree::remove_range` looks up at a time.
+const REMOVALS_PER_VIEW: usize = 1024;
 
 /// The handle through which one tree is modified. Each tree has only one. A change is visible to
 /// read snapshots (`View`) created after it, and is durable once such a snapshot has been
@@ -159,6 +163,28 @@ impl Tree {
         self.record_growth(before);
         self.record_hash_change(key, old.as_ref(), None);
         Ok(old)
+    }
+
+    /// Removes the entries whose keys are in `keys`, and returns their number. The time is proportional to
+    /// that number, but the memory is not.
+    pub fn remove_range<K: AsRef<[u8]>>(
+        &mut self,
+        keys: impl RangeBounds<K>,
+    ) -> Result<u64, StorageError> {
+        let bounds = (keys.start_bound().map(K::as_ref), keys.end_bound().map(K::as_ref));
+        let before = self.len();
+
+        // A view that outlived the removals would make each of them copy its pages.
+        loop {
+            let rows = self.view().range::<&[u8], _>(bounds).take(REMOVALS_PER_VIEW);
+            let found: Vec<Vec<u8>> =
+                rows.map(|row| row.map(|(key, _)| key.to_vec())).collect::<Result<_, _>>()?;
+            found.iter().try_for_each(|key| self.remove(key).map(drop))?;
+
+            if found.len() < REMOVALS_PER_VIEW {
+                return Ok(before - self.len());
+            }
+        }
     }
 
     /// Starts or stops following how `put` and `remove` change the hash of the tree's content.

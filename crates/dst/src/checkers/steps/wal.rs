@@ -11,6 +11,7 @@ use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::types::LogIndex;
 use quorate_engine::workers::wal::{Maintenance, WalJob, WalWorker};
 use quorate_storage::wal::{Record, Wal};
+use std::path::PathBuf;
 
 /// Reading the WAL is slow. Of the syncs that give no reason for it, one in this many is checked.
 const SYNCS_ONE_IN: u64 = 256;
@@ -161,10 +162,15 @@ impl Inspection<'_> {
             sizes.segments
         );
 
+        // Each backup that is being written holds its file open.
+        let is_unfinished = |path: &&PathBuf| path.extension().is_some_and(|it| it == "partial");
+        let backups = disk.files().iter().filter(is_unfinished).count();
+        let allowed = count.max(sizes.segments) + backups + EXTRA_HANDLES;
+
         // A store of the application's own may open any number of files.
         let open = disk.open_handles();
         ensure!(
-            open as usize <= count.max(sizes.segments) + EXTRA_HANDLES || files.has_own_store(disk),
+            open as usize <= allowed || files.has_own_store(disk),
             "unbounded",
             "member {m} has {open} open files, but only {count} WAL files"
         );

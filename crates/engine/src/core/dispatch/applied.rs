@@ -12,6 +12,7 @@ use crate::core::hash_check::Finding;
 use crate::core::{Core, target_conf};
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::NodeMessage;
+use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId};
 use std::sync::Arc;
 
@@ -155,10 +156,14 @@ impl<M: StateMachine> Core<M> {
             }
             self.announce_wrong_replicas(group);
         } else if (has_failed || !self.fetches.contains(group))
-            && let Some(report) = entry.hashes.take_report(&self.facts, &entry.state, has_failed)
+            && let Some(hashes) = entry.hashes.take_report(&self.facts, &entry.state, has_failed)
         {
             let leader = entry.state.leader();
-            self.send(leader, report);
+            if self.facts.cluster.version >= ClusterVersion::V6 {
+                self.outbox.hashes(leader, (group, hashes));
+            } else {
+                self.send(leader, NodeMessage::StateHashes { group, hashes });
+            }
         }
     }
 

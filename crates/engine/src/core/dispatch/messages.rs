@@ -9,7 +9,7 @@ use crate::core::effect::Effect;
 use crate::core::events::Event;
 use crate::core::proposals::Sending;
 use crate::extension::{ApplyHooks, CoreHooks};
-use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
+use crate::multiraft::wire::{EXTENSION_TAGS, HashReport, NodeMessage};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId, Payload, Term};
 use bytes::Bytes;
@@ -72,10 +72,9 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::SnapshotChunk(_) | NodeMessage::SnapshotGone { .. } => {
                 self.on_chunk_reply(from, message)
             }
-            NodeMessage::StateHashes { group, hashes } => {
-                if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
-                    entry.hashes.on_report(from, hashes);
-                }
+            NodeMessage::StateHashes { group, hashes } => self.on_hashes(from, (group, hashes)),
+            NodeMessage::HashReports(reports) => {
+                reports.into_iter().for_each(|report| self.on_hashes(from, report))
             }
             NodeMessage::ReplicaDiffers { member } => {
                 self.membership.note_differing(&self.facts, member)
@@ -105,6 +104,12 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::MembershipRequest { .. } | NodeMessage::MembershipRefused { .. } => {
                 self.on_membership_message(from, Term::ZERO, message);
             }
+        }
+    }
+
+    fn on_hashes(&mut self, from: NodeId, (group, hashes): HashReport) {
+        if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
+            entry.hashes.on_report(from, hashes);
         }
     }
 

@@ -267,14 +267,14 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Proposes `command`. If `query` is pending, the proposal replaces it, and its client gets
-    /// `answer` once the command is applied.
+    /// `answer` once the command is applied. Returns the proposal's sequence number.
     pub fn propose_for_query(
         &mut self,
         group: GroupId,
         command: &M::Command,
         query: Option<u64>,
         answer: QueryAnswerOf<M>,
-    ) {
+    ) -> u64 {
         let mut client = None;
         let mut replaced = None;
         if let Some(seq) = query
@@ -289,6 +289,7 @@ impl<M: StateMachine> Core<M> {
         if let Some(token) = client {
             self.proposals.assign_client(seq, token);
         }
+        seq
     }
 
     /// Sends a pending request on its way, or parks it.
@@ -392,7 +393,11 @@ impl<M: StateMachine> Core<M> {
                 self.on_published(result.is_ok());
                 Err(Error::Stopped.into())
             }
-            (RequestKind::ForQuery(answer, _), Ok(_)) => Ok(AnswerOf::Extension(answer.clone())),
+            (RequestKind::ForQuery(answer, _), Ok(_)) => {
+                let answer = AnswerOf::Extension(answer.clone());
+                M::Extension::on_own_applied(self, id.seq);
+                Ok(answer)
+            }
             (_, Ok(Outcome::Answered)) => {
                 self.forget(id.seq);
                 return;

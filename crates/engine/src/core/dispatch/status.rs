@@ -39,6 +39,21 @@ impl<M: StateMachine> Core<M> {
         (self.counters, self.facts.host.messages_out())
     }
 
+    /// Returns whether this member leads a group that it hosts, without loading an evicted one.
+    pub(crate) fn leads(&self, group: GroupId) -> Option<bool> {
+        self.groups.peek(group, |entry| entry.leads())
+    }
+
+    /// Returns whether `member` is heard, and can store what it is sent.
+    pub(crate) fn works(&self, member: NodeId) -> bool {
+        self.facts.works(member)
+    }
+
+    /// Returns whether writes must wait for a checkpoint, or for the WAL.
+    pub(crate) fn is_disk_behind(&self) -> bool {
+        self.facts.is_disk_behind()
+    }
+
     /// Returns the number of unanswered requests, excluding reads.
     pub fn pending(&self) -> usize {
         self.proposals.len()

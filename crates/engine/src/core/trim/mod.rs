@@ -1,5 +1,6 @@
 //! Decides how far each Raft log is trimmed after a checkpoint.
 
+mod budget;
 mod retention;
 
 use super::decision::{Decision, Decisions};
@@ -7,6 +8,7 @@ use super::facts::Facts;
 use super::group_state::GroupState;
 use crate::apply::snapshots::PIN_AGE_MS;
 use crate::types::{GroupId, LogIndex, NodeId};
+use budget::Budget;
 use quorate_raft::probes::probe;
 use retention::Retention;
 use std::collections::BTreeMap;
@@ -23,6 +25,7 @@ pub struct Trimmer {
     /// No group has an empty map here.
     recipients: BTreeMap<GroupId, BTreeMap<NodeId, Recipient>>,
     retention: Retention,
+    budget: Budget,
 }
 
 /// A follower that is fetching a snapshot or catching up after one.
@@ -52,6 +55,7 @@ impl Trimmer {
         self.untrimmed.remove(&group);
         self.recipients.remove(&group);
         self.retention.forget(group);
+        self.budget.forget(group);
     }
 
     pub fn has_recipients(&self, group: GroupId) -> bool {
@@ -121,7 +125,12 @@ impl Trimmer {
 
         let for_recipients = self.limit_for_recipients(facts, id, held, is_short);
         let for_readers = self.limit_for_readers(facts, id, held);
-        let index = if is_short { for_recipients } else { for_recipients.min(for_readers) };
+        let index = if is_short {
+            self.budget.forget(id);
+            for_recipients
+        } else {
+            for_recipients.min(for_readers).min(self.budget.limit_for_followers(facts, group, held))
+        };
 
         let keeps_nothing = is_short || is_quiesced_everywhere;
         let keeps_all = !is_short && keeps_log_for_repair(facts, group, damaged_since_ms);
@@ -141,11 +150,16 @@ impl Trimmer {
     /// Returns how far the retention lets the log be trimmed. It keeps no damaged entry, which the peers
     /// may be unable to supply.
     fn limit_for_readers(&mut self, facts: &Facts, group: GroupId, held: LogIndex) -> LogIndex {
-        let by_size = facts.host.index_with_at_most(group, self.retention.bytes);
+        let bytes = self.budget.for_streams(facts, group, self.retention.bytes);
+        let by_size = facts.host.index_with_at_most(group, bytes);
         let by_age = self.retention.expired(group, held, facts.now_ms);
 
         let damaged = facts.replica(group).damaged_from(LogIndex::ZERO).map(|damage| damage.index);
-        damaged.take_while(|index| *index <= held).fold(by_age.max(by_size), LogIndex::max)
+        let index =
+            damaged.take_while(|index| *index <= held).fold(by_age.max(by_size), LogIndex::max);
+
+        self.budget.on_kept_for_streams(facts, group, index, held);
+        index
     }
 
     /// Lowers the trim index `held` to keep the entries that recipients of a snapshot still need,
@@ -222,6 +236,8 @@ mod tests {
 
     fn leader() -> Facts {
         let mut facts = facts();
+        facts.config.trim.catch_up = crate::multiraft::CatchUp::Never;
+        facts.config.trim.keep_entries = 0;
         add_leader(&mut facts, GROUP, 100);
         facts
     }

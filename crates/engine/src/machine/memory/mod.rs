@@ -5,8 +5,9 @@ mod image;
 
 use crate::machine::backing::Backing;
 use crate::machine::calls::EntryCalls;
+use crate::machine::outbox::Sent;
 use crate::types::{GroupId, LogIndex, StorageError};
-use crate::{ApplyContext, OpenContext, Sessions, StateMachine};
+use crate::{ApplyContext, OpenContext, Outbox, Routing, Sessions, StateMachine};
 use image::{ADVANCE, APPLY, Image};
 use quorate_storage::btree::Tree;
 use serde::{Serialize, de::DeserializeOwned};
@@ -38,6 +39,8 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
     const USES_TIME: bool = false;
     /// See [`StateMachine::SESSIONS`].
     const SESSIONS: Sessions<Self::Reply> = Sessions::OFF;
+    /// See [`StateMachine::ROUTING`].
+    const ROUTING: Routing<Self::Reply, MemoryView<Self>> = Routing::OFF;
     /// See [`StateMachine::BATCHES`].
     const BATCHES: bool = false;
 
@@ -87,6 +90,11 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
 
     /// See [`StateMachine::advance`].
     fn advance(&mut self, _now_ms: u64) {}
+
+    /// See [`StateMachine::outbox`].
+    fn outbox(&mut self) -> Option<&mut Outbox<Self::Command>> {
+        None
+    }
 
     /// See [`StateMachine::deadline`].
     fn deadline(&self) -> Option<u64> {
@@ -186,6 +194,7 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
     const OLDEST_VERSION: u32 = T::OLDEST_VERSION;
     const USES_TIME: bool = T::USES_TIME;
     const SESSIONS: Sessions<T::Reply> = T::SESSIONS;
+    const ROUTING: Routing<T::Reply, MemoryView<T>> = T::ROUTING;
     const BATCHES: bool = T::BATCHES;
 
     fn open(group: GroupId, trees: Vec<Tree>) -> Result<InMemory<T>, StorageError> {
@@ -270,6 +279,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
         self.state.read(T::deadline)
     }
 
+    fn take_sent(machine: &mut Self) -> Sent {
+        Self::change_by_entry(machine, |locked| locked.take_sent())
+    }
+
     fn backing(&mut self) -> Option<&mut dyn Backing> {
         Some(self)
     }
@@ -301,6 +314,11 @@ impl<T: MemoryMachine> EntryCalls<T::Command, T::Reply> for Locked<'_, T> {
         self.image.record(ADVANCE, &now_ms);
         self.state.advance(now_ms);
         Ok(())
+    }
+
+    #[inline]
+    fn take_sent(&mut self) -> Sent {
+        self.state.outbox().map(Outbox::take).unwrap_or_default()
     }
 
     fn reclaim(&mut self) {
@@ -349,6 +367,9 @@ fn replay<T: MemoryMachine>(state: &mut T, mut journal: &[u8]) -> Result<(), Loa
             (now_ms, journal) = postcard::take_from_bytes(rest).map_err(unreadable)?;
             state.advance(now_ms);
         }
+
+        // The engine's tree has what the first call has sent.
+        drop(state.outbox().map(Outbox::take));
     }
     Ok(())
 }

@@ -50,6 +50,17 @@ pub(super) enum Frame {
 }
 
 impl Frame {
+    /// Returns the frame's kind and body.
+    pub fn to_bytes(&self) -> Result<Bytes, StorageError> {
+        let mut body = BytesMut::new();
+        self.encode(&mut body);
+        if body.len() > limits::FRAME_BYTES_MAX {
+            let cause = format!("a value of about {} bytes is too large for a backup", body.len());
+            return Err(StorageError::application(cause));
+        }
+        Ok(body.freeze())
+    }
+
     fn encode(&self, out: &mut BytesMut) {
         match self {
             Frame::Manifest(Manifest { cluster, cluster_name, groups }) => {
@@ -128,16 +139,11 @@ impl Frames {
         Ok(Frames { file, version, offset: MAGIC.len() as u64 + 1, crc: crc32fast::Hasher::new() })
     }
 
-    pub fn write(&mut self, frame: &Frame) -> Result<(), StorageError> {
-        let mut body = BytesMut::new();
-        frame.encode(&mut body);
-        if body.len() > limits::FRAME_BYTES_MAX {
-            let cause = format!("a value of about {} bytes is too large for a backup", body.len());
-            return Err(StorageError::application(cause));
-        }
+    /// Appends the result of `Frame::to_bytes`.
+    pub fn write(&mut self, body: &[u8]) -> Result<(), StorageError> {
         let length = (body.len() as u32).to_le_bytes();
-        let crc = self.add(&length, &body).to_le_bytes();
-        self.file.write_at(&[&length, &body, &crc], self.offset)?;
+        let crc = self.add(&length, body).to_le_bytes();
+        self.file.write_at(&[&length, body, &crc], self.offset)?;
         // Start the write now, so that a large backup does not fill the page cache with dirty pages.
         self.file.write_out(self.offset, body.len() as u64);
         self.offset += body.len() as u64 + 8;

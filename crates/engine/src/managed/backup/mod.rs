@@ -11,7 +11,7 @@ mod saved_group;
 
 pub use restore::{Backups, restore};
 pub(crate) use save::saved_groups;
-pub use save::{BackupWriter, Pinned};
+pub use save::{BackupWriter, GroupFrames, Pinned};
 pub use saved_group::SavedGroup;
 
 use super::VersionError;
@@ -56,9 +56,9 @@ pub enum BackupError {
     },
     /// Some groups are in none of the files, or have no replica on the member that saves one.
     #[error(
-        "the backup lacks the groups {groups:?}, whose replicas are on other members. Call \
-         `Node::backup_hosted` on enough members to cover every group, and restore from all the files, \
-         or call `Node::restore_partial` to do without those groups"
+        "the backup lacks the groups {groups:?}, whose replicas are on other members. From cluster \
+         version 6, `Node::backup` saves them too. Otherwise call `Node::backup_hosted` on enough members \
+         and restore from all the files, or call `Node::restore_partial` to do without those groups"
     )]
     Incomplete {
         /// The names of the missing groups.

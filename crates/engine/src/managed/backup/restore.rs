@@ -69,6 +69,13 @@ pub(super) fn read_file(
             _ => return Err(frames.invalid("its content is malformed")),
         }
     }
+
+    // A group that has changed while the backup was made is in it again.
+    let mut seen = BTreeSet::new();
+    parts.reverse();
+    parts.retain(|part| seen.insert(part.position.group));
+    parts.reverse();
+
     parts.iter_mut().for_each(|part| part.checksum = frames.checksum());
     Ok((manifest, parts))
 }

@@ -6,6 +6,7 @@ use super::format::{Frame, Frames, Manifest, Position};
 use crate::apply::Applier;
 use crate::apply::PinnedState;
 use crate::apply::known_trees::SERVICES_TREE;
+use crate::apply::records::RecordStream;
 use crate::apply::snapshots::{Pin, read_chunk};
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
@@ -14,6 +15,7 @@ use crate::managed::header::Header;
 use crate::managed::{MachineType, Managed, Settings, engine_hash};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, NodeId, Phase, StorageError, limits};
+use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,6 +31,74 @@ impl Pinned {
         group: GroupId,
     ) -> Result<Option<Pinned>, StorageError> {
         Ok(applier.pin_state(group)?.map(Pinned))
+    }
+
+    /// Prepares the state for the backup of a cluster at `version`.
+    pub fn into_frames(
+        self,
+        machine_type: &'static MachineType,
+        version: ClusterVersion,
+    ) -> GroupFrames {
+        let PinnedState { mut pin, mut records } = self.0;
+
+        // The membership holds the secrets with which members authenticate each other.
+        let group = pin.group;
+        pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
+
+        if let Ok(Some(records)) = &mut records {
+            records.may_split = version >= ClusterVersion::V4;
+        }
+        GroupFrames { machine_type, has_begun: false, pin: Some(pin), cursor: None, records }
+    }
+}
+
+/// The frames of one pinned group that are still to be read.
+#[derive(Debug)]
+pub struct GroupFrames {
+    machine_type: &'static MachineType,
+    has_begun: bool,
+    /// `None` once the trees have been read.
+    pin: Option<Pin>,
+    cursor: Option<(u8, Bytes)>,
+    records: Result<Option<RecordStream>, StorageError>,
+}
+
+impl GroupFrames {
+    /// Returns the next frame, for `BackupWriter::add_frame`.
+    #[expect(clippy::should_implement_trait, reason = "an error is not an item")]
+    pub fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
+        let frame = match self.pin.take() {
+            Some(pin) => self.next_of_trees(pin)?,
+            None => {
+                let records = std::mem::replace(&mut self.records, Ok(None))?;
+                let Some(mut records) = records else { return Ok(None) };
+
+                let mut items = Vec::new();
+                let is_last = records.fill(&mut items, limits::SNAPSHOT_CHUNK_BYTES)?;
+                self.records = Ok((!is_last).then_some(records));
+                Frame::Items(items)
+            }
+        };
+        frame.to_bytes().map(Some)
+    }
+
+    fn next_of_trees(&mut self, pin: Pin) -> Result<Frame, StorageError> {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            let (group, index, term) = (pin.group, pin.meta.index, pin.meta.term);
+            let version = state_version(&pin, self.machine_type)?;
+            self.pin = Some(pin);
+            return Ok(Frame::Group(Position { group, index, term, version }));
+        }
+
+        let (mut items, is_last) =
+            read_chunk(&pin, self.cursor.as_ref(), limits::SNAPSHOT_CHUNK_BYTES)?;
+        self.cursor = items.last().map(|item| (item.kind, item.key.clone()));
+        self.pin = (!is_last).then_some(pin);
+
+        // Earlier releases can restore the file, and would not keep the engine's hash up to date.
+        let has_services = !self.machine_type.own_trees.contains(&SERVICES_TREE);
+        items.retain(|item| !(has_services && engine_hash::is_row(item)));
+        Ok(Frame::Items(items))
     }
 }
 
@@ -85,53 +155,21 @@ impl BackupWriter {
         });
         let cluster_name = cluster_name.to_string();
         let groups = groups.collect();
-        writer.frames.write(&Frame::Manifest(Manifest { cluster, cluster_name, groups }))?;
+        writer
+            .frames
+            .write(&Frame::Manifest(Manifest { cluster, cluster_name, groups }).to_bytes()?)?;
         Ok(writer)
     }
 
-    /// Adds a group. Add the root group last, so that its version covers those of the others.
-    pub fn add(&mut self, pinned: Pinned, machine_type: &MachineType) -> Result<(), StorageError> {
-        let PinnedState { mut pin, records } = pinned.0;
-        let group = pin.group;
-
-        // The membership holds the secrets with which members authenticate each other.
-        pin.trees.retain(|(kind, _)| (group, kind.0) != (GroupId::ROOT, ROOT_TREE));
-
-        let version = state_version(&pin, machine_type)?;
-        let index = pin.meta.index;
-        let term = pin.meta.term;
-        self.frames.write(&Frame::Group(Position { group, index, term, version }))?;
-
-        let mut cursor = None;
-        let mut is_last = false;
-        while !is_last {
-            let mut items;
-            (items, is_last) = read_chunk(&pin, cursor.as_ref(), limits::SNAPSHOT_CHUNK_BYTES)?;
-            cursor = items.last().map(|item| (item.kind, item.key.clone()));
-
-            // Earlier releases can restore the file, and would not keep the engine's hash up to date.
-            let has_services = !machine_type.own_trees.contains(&SERVICES_TREE);
-            items.retain(|item| !(has_services && engine_hash::is_row(item)));
-            self.frames.write(&Frame::Items(items))?;
-        }
-        drop(pin);
-
-        let Some(mut records) = records? else { return Ok(()) };
-        records.may_split = self.frames.version >= ClusterVersion::V4;
-        loop {
-            let mut items = Vec::new();
-            let is_last = records.fill(&mut items, limits::SNAPSHOT_CHUNK_BYTES)?;
-            self.frames.write(&Frame::Items(items))?;
-            if is_last {
-                return Ok(());
-            }
-        }
+    /// Adds the next frame of a `GroupFrames`. If a group is added twice, its later state counts.
+    pub fn add_frame(&mut self, frame: &[u8]) -> Result<(), StorageError> {
+        self.frames.write(frame)
     }
 
     /// Makes the backup durable, and checks that the member `node` can restore it. Only then does it replace
     /// any file of its name.
     pub fn finish(mut self, node: NodeId, settings: &Settings) -> Result<(), BackupError> {
-        self.frames.write(&Frame::End)?;
+        self.frames.write(&Frame::End.to_bytes()?)?;
         self.frames.file.sync_data()?;
         restore_on_trial(
             &self.disk,

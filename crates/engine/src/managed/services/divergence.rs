@@ -3,7 +3,7 @@
 //! A finding stands until a leader sees the replica match again, or a snapshot replaces it. A new leader
 //! knows of no finding, so the member keeps asking.
 
-use super::message::Message;
+use super::message::PeerMessage;
 use super::{leader_of, send};
 use crate::core::Core;
 use crate::effects::effect::Effect;
@@ -46,7 +46,7 @@ pub(super) fn answer(core: &mut Core<Managed>, member: NodeId, group: GroupId, s
     // A replica that is left alone is its own majority, which says nothing.
     let has_peers = core.status(group).is_some_and(|raft| raft.conf.voters.len() > 1);
     if has_peers && core.matches_majority(group, member, since) {
-        send(core, member, Message::Compared(group, since, false));
+        send(core, member, PeerMessage::Compared(group, since, false));
     } else if core.soft(group).is_some() {
         // A quiesced group exchanges no hashes.
         core.wake(group);
@@ -69,7 +69,7 @@ pub(super) fn tick(core: &mut Core<Managed>) {
     for (group, since) in core.extension.divergence.groups.clone() {
         let leader = leader_of(core, group);
         if !leader.is_none() {
-            send(core, leader, Message::AskCompared(group, since));
+            send(core, leader, PeerMessage::AskCompared(group, since));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Such a group has no leader that could fill a new replica, so no promotion may wait for it. Only the
 //! survivor knows them, and it reminds the other members for as long as it runs.
 
-use super::message::Message;
+use super::message::PeerMessage;
 use super::send;
 use crate::core::Core;
 use crate::managed::Managed;
@@ -44,7 +44,7 @@ pub(super) fn tick(core: &mut Core<Managed>) {
 
     for group in core.extension.left_out.own.clone() {
         for member in Vec::from_iter(core.root().members.keys().copied()) {
-            send(core, member, Message::LeftOut(group));
+            send(core, member, PeerMessage::LeftOut(group));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the other members' clocks, reports those that are far off, and resets the time.
 
-use super::message::Message;
+use super::message::PeerMessage;
+use super::release_waiting;
 use crate::core::{Admission, Core};
 use crate::effects::action::Token;
 use crate::managed::clock::Reading;
@@ -39,7 +40,7 @@ pub(super) fn tick(core: &mut Core<Managed>) {
 
     for &id in root.members.keys() {
         if id != core.config().node && (is_due || !core.extension.clock.peers.contains_key(&id)) {
-            core.send_extension(id, Message::AskClock(core.request_id(now_ms)).encode());
+            core.send_extension(id, PeerMessage::AskClock(core.request_id(now_ms)).encode());
         }
     }
 
@@ -71,16 +72,6 @@ pub(super) fn answered(core: &mut Core<Managed>, from: NodeId, asked_ms: u64, re
     review(core);
     if was_unknown {
         release_waiting(core);
-    }
-}
-
-/// Proposes the commands that have waited for the time.
-fn release_waiting(core: &mut Core<Managed>) {
-    let waiting = Vec::from_iter(core.queries().map(|(seq, _)| seq));
-    for seq in waiting {
-        if let Some(group) = core.query_mut(seq).map(|pending| pending.group) {
-            core.retry_parked(group);
-        }
     }
 }
 

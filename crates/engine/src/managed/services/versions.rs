@@ -5,7 +5,7 @@
 //! and the activation stops at the log entry, with `VersionError::BinaryTooOld`.
 
 use super::Answer;
-use super::message::Message;
+use super::message::PeerMessage;
 use crate::core::{Admission, Core};
 use crate::effects::action::{AnswerOf, Token};
 use crate::managed::{Command, Managed, Operation, RequestError, Stamp};
@@ -76,7 +76,7 @@ pub(super) fn review(core: &mut Core<Managed>, asks: bool) {
             }
             continue;
         }
-        let ask = Message::AskVersion(core.request_id(round.token.0)).encode();
+        let ask = PeerMessage::AskVersion(core.request_id(round.token.0)).encode();
         silent.into_iter().filter(|_| asks).for_each(|to| core.send_extension(to, ask.clone()));
         core.extension.rounds.push(round);
     }

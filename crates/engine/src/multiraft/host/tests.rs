@@ -25,7 +25,13 @@ fn conf() -> ConfState {
 }
 
 fn follower() -> Host {
-    let policy = TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 };
+    let policy = TrimPolicy {
+        keep_entries: 0,
+        keep_bytes: 0,
+        step_entries: 1,
+        budget_bytes: 0,
+        catch_up: CatchUp::Never,
+    };
     let mut host = Host::new(ME, policy, 10);
     let start = (BOOT_INDEX, BOOT_TERM);
     let boot = quorate_raft::Boot {
@@ -77,7 +83,8 @@ fn a_group_is_quiet_only_once_its_entries_are_durable_and_applied() {
 #[test]
 fn a_few_large_entries_are_trimmed_to_the_limit_in_bytes() {
     let mut host = follower();
-    host.policy = TrimPolicy { keep_entries: 5_000, keep_bytes: 1 << 20, step_entries: 1_000 };
+    host.policy =
+        TrimPolicy { keep_entries: 5_000, keep_bytes: 1 << 20, step_entries: 1_000, ..host.policy };
 
     let entry = |index| Entry {
         term: BOOT_TERM,

@@ -57,16 +57,20 @@ impl<M: StateMachine> Group<M> {
     /// Gives a new cluster some time to reach cluster version 3, which it does once all its initial
     /// members have started. Returns whether it has.
     pub(crate) async fn wait_for_cluster_version(&self) -> Result<bool, RequestError> {
-        if self.member.has_services.load(Ordering::Relaxed) {
+        self.wait_until_in_force(ClusterVersion::V3).await
+    }
+
+    async fn wait_until_in_force(&self, version: ClusterVersion) -> Result<bool, RequestError> {
+        if self.member.has_cluster_version(version) {
             return Ok(true);
         }
+
         let mut backoff = self.backoff();
-        while self.member.cluster_state().version < ClusterVersion::V3 {
+        while !self.member.has_cluster_version(version) {
             if !backoff.wait().await? {
                 return Ok(false);
             }
         }
-        self.member.has_services.store(true, Ordering::Relaxed);
         Ok(true)
     }
 
@@ -105,7 +109,7 @@ impl<M: StateMachine> Group<M> {
             self.root().barrier().await?;
         }
         if needs.has_time || active > 1 {
-            self.wait_for_cluster_version().await?;
+            self.wait_until_in_force(needs.cluster_version).await?;
         }
         Ok(())
     }
@@ -115,7 +119,7 @@ impl<M: StateMachine> Group<M> {
         if version < M::VERSION && self.id() != GroupId::ROOT {
             self.root().barrier().await?;
             if self.root_version().0 > version {
-                self.submit(Operation::Advance, 1).await?;
+                self.submit_here(Operation::Advance, 1).await?;
             }
         }
         Ok(())

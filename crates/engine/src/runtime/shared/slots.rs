@@ -207,6 +207,14 @@ impl<F: Frontend> Shared<F> {
         })
     }
 
+    /// Returns a group's term, without loading the group.
+    pub(crate) fn term(&self, group: GroupId) -> Option<Term> {
+        Some(match self.slots.get(group)? {
+            SlotEntry::Slot(slot) => slot.term(),
+            SlotEntry::Evicted(evicted) => Term(evicted.status.term.load(Ordering::Acquire)),
+        })
+    }
+
     /// Returns a group's applied index, without loading the group.
     pub fn applied(&self, group: GroupId) -> Option<LogIndex> {
         Some(match self.slots.get(group)? {

@@ -6,6 +6,7 @@ mod crash;
 mod inline;
 mod layout;
 mod model;
+mod ranges;
 mod real_disks;
 mod repair;
 mod reserve;
