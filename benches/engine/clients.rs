@@ -11,11 +11,22 @@ use tokio::task::JoinSet;
 const PATIENCE: Duration = Duration::from_secs(300);
 /// Number of tasks that visit the groups concurrently.
 pub const SETUP_TASKS: usize = 64;
+/// A command of the key-value store is a key of this length, and then its value.
+pub const KEY_BYTES: usize = 8;
+/// The number of keys in all groups of the key-value store together.
+const KEYS: u64 = 200_000;
+/// Values are slices of a random text of this size, so that no store gains by compressing them together.
+const TEXT_BYTES: usize = 4 << 20;
 
 /// A member, as its clients see it. The groups are numbered from 0.
 pub trait Member: Send + Sync + 'static {
     /// Waits until this member has applied the command, and returns the group's counter.
     fn propose(&self, group: usize, command: String) -> impl Future<Output = Option<u64>> + Send;
+
+    /// Returns the size of a key's value in the key-value store, or 0, from a linearizable read.
+    fn read(&self, _group: usize, _key: &str) -> impl Future<Output = Option<usize>> + Send {
+        async { None }
+    }
 
     fn leads(&self, group: usize) -> bool;
 }
@@ -26,6 +37,7 @@ pub struct Arguments {
     pub index: usize,
     pub addresses: Vec<String>,
     pub is_batched: bool,
+    pub is_store: bool,
 }
 
 impl Arguments {
@@ -39,6 +51,7 @@ impl Arguments {
             index: index.parse()?,
             addresses: addresses.to_vec(),
             is_batched: std::env::var_os("UNBATCHED").is_none(),
+            is_store: std::env::var_os("STORE").is_some(),
         })
     }
 }
@@ -48,14 +61,17 @@ impl Arguments {
 struct Tally {
     acknowledged: u64,
     failed: u64,
-    /// The latencies of the commands that were acknowledged in the measured period.
+    /// The latencies of the commands and reads that were answered in the measured period.
     latencies_us: Vec<u32>,
 }
 
 #[derive(Clone)]
 struct Load {
     groups: Arc<[usize]>,
-    command: String,
+    bytes: usize,
+    /// What commands are cut from.
+    text: Arc<str>,
+    is_store: bool,
     from: Instant,
     until: Instant,
 }
@@ -70,6 +86,9 @@ pub fn runtime() -> Result<Runtime> {
 pub fn serve(runtime: &Runtime, member: impl Member, arguments: &Arguments) -> Result<()> {
     let member = Arc::new(member);
     let mut groups: Arc<[usize]> = (0..arguments.groups).collect();
+    let mut random = arguments.index as u64;
+    let text: String = (0..TEXT_BYTES).map(|_| char::from(next(&mut random) as u8 / 2)).collect();
+    let text: Arc<str> = text.into();
     println!("{}", runtime.block_on(total(&member, arguments.groups))?);
 
     for line in std::io::stdin().lines() {
@@ -77,8 +96,8 @@ pub fn serve(runtime: &Runtime, member: impl Member, arguments: &Arguments) -> R
             ["run", bytes, clients, warmup_ms, measure_ms] => {
                 let from = Instant::now() + Duration::from_millis(warmup_ms.parse()?);
                 let until = from + Duration::from_millis(measure_ms.parse()?);
-                let command = "x".repeat(bytes.parse()?);
-                let load = Load { groups: groups.clone(), command, from, until };
+                let (groups, text, is_store) = (groups.clone(), text.clone(), arguments.is_store);
+                let load = Load { groups, bytes: bytes.parse()?, text, is_store, from, until };
 
                 let clients = run_clients(&member, load, arguments.index, clients.parse()?);
                 let Tally { acknowledged, failed, mut latencies_us } = runtime.block_on(clients);
@@ -113,14 +132,41 @@ async fn run_clients(member: &Arc<impl Member>, load: Load, index: usize, client
     sum
 }
 
-/// Sends one command at a time, each to a pseudo-random group.
+fn next(random: &mut u64) -> u64 {
+    *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    *random >> 33
+}
+
+/// Sends one request at a time, each to a pseudo-random group. In the key-value store, every second one reads
+/// what the client has just written.
 async fn run_client(member: Arc<impl Member>, load: Load, mut random: u64) -> Tally {
     let (mut tally, mut began) = (Tally::default(), Instant::now());
-    while began < load.until {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let group = load.groups[(random >> 33) as usize % load.groups.len()];
+    let mut written: Option<(usize, String)> = None;
 
-        if member.propose(group, load.command.clone()).await.is_none() {
+    while began < load.until {
+        let is_answered = if let Some((group, key)) = written.take() {
+            let bytes = member.read(group, &key).await;
+            assert_ne!(bytes, Some(0), "a read misses an acknowledged write");
+            bytes.is_some()
+        } else {
+            let number = next(&mut random) % KEYS;
+            let group = load.groups[number as usize % load.groups.len()];
+            let key = load.is_store.then(|| format!("{number:0KEY_BYTES$}"));
+            let command = match &key {
+                Some(key) => {
+                    let at = next(&mut random) as usize % (TEXT_BYTES - load.bytes);
+                    [key, &load.text[at..at + load.bytes]].concat()
+                }
+                None => load.text[..load.bytes].to_string(),
+            };
+
+            let is_applied = member.propose(group, command).await.is_some();
+            tally.acknowledged += u64::from(is_applied);
+            written = key.filter(|_| is_applied).map(|key| (group, key));
+            is_applied
+        };
+
+        if !is_answered {
             tally.failed += 1;
             tokio::time::sleep(Duration::from_millis(10)).await;
             began = Instant::now();
@@ -128,7 +174,6 @@ async fn run_client(member: Arc<impl Member>, load: Load, mut random: u64) -> Ta
         }
 
         let now = Instant::now();
-        tally.acknowledged += 1;
         if (load.from..load.until).contains(&now) {
             tally.latencies_us.push((now - began).as_micros() as u32);
         }

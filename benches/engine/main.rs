@@ -13,12 +13,13 @@
 //! ```
 //!
 //! With `UNBATCHED` in its environment, a member puts one command in each entry. The dragonboat member
-//! always does, and lacks `led`.
+//! always does, and lacks `led`. With `STORE`, the engine and raft-rs run the key-value store.
 
 mod clients;
 mod counter;
 mod member;
 mod processes;
+mod store;
 
 use processes::{Cluster, System, is_dragonboat};
 use std::error::Error;
@@ -28,6 +29,7 @@ use std::process::ExitCode;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const USAGE: &str = "options: --groups N,... --bytes N,... --clients N --total-clients N,... \
+                     --machine counter|store --runs N --other-build PATH \
                      --seconds N --dir PATH --at all|leaders --batches true|false \
                      --peer raft-rs|openraft|pebble|tan|none,...";
 const PEERS: [&str; 4] = ["raft-rs", "openraft", "pebble", "tan"];
@@ -38,6 +40,9 @@ struct Options {
     /// Numbers of concurrent clients in the three processes together.
     clients: Vec<u64>,
     seconds: u64,
+    runs: u64,
+    is_store: bool,
+    other_build: Option<PathBuf>,
     dir: PathBuf,
     is_at_leaders: bool,
     is_batched: bool,
@@ -51,6 +56,9 @@ impl Options {
             bytes: vec![16, 256],
             clients: vec![3072],
             seconds: 10,
+            runs: 1,
+            is_store: false,
+            other_build: None,
             dir: env!("CARGO_TARGET_TMPDIR").into(),
             is_at_leaders: false,
             is_batched: true,
@@ -66,6 +74,9 @@ impl Options {
                 ("--clients", value) => options.clients = vec![3 * positive(value)?],
                 ("--total-clients", value) => options.clients = positives(value)?,
                 ("--seconds", value) => options.seconds = positive(value)?,
+                ("--runs", value) => options.runs = positive(value)?,
+                ("--machine", value @ ("counter" | "store")) => options.is_store = value == "store",
+                ("--other-build", value) => options.other_build = Some(value.into()),
                 ("--dir", value) => options.dir = value.into(),
                 ("--at", value @ ("all" | "leaders")) => options.is_at_leaders = value == "leaders",
                 ("--batches", value @ ("true" | "false")) => options.is_batched = value == "true",
@@ -79,6 +90,12 @@ impl Options {
 
         if options.is_at_leaders && options.peers.iter().any(|name| is_dragonboat(name)) {
             return Err("the dragonboat member does not support `--at leaders`".into());
+        }
+        if options.is_store && options.peers.iter().any(|name| name != "raft-rs") {
+            return Err("the key-value store needs `--peer raft-rs` or `--peer none`".into());
+        }
+        if options.bytes.iter().any(|bytes| *bytes > 1 << 20) {
+            return Err("a command has at most 1 MiB".into());
         }
         Ok(options)
     }
@@ -98,13 +115,26 @@ fn positives(text: &str) -> Result<Vec<u64>> {
     text.split(',').map(positive).collect()
 }
 
+/// A figure that the system cannot supply is NaN.
 struct Measurement {
     per_second: f64,
     /// The highest of the three members' 99th percentiles.
     p99_ms: f64,
-    /// Of all three processes, including their clients.
-    cpu_us_per_command: Option<f64>,
+    /// Of all three processes, including their clients and their reads.
+    cpu_us_per_command: f64,
+    /// What a member writes for each byte of a command.
+    amplification: f64,
     failed: u64,
+}
+
+fn median(figures: impl Iterator<Item = f64>) -> f64 {
+    let mut figures = Vec::from_iter(figures);
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
+
+fn growth(before: Option<u64>, after: Option<u64>) -> f64 {
+    before.zip(after).map_or(f64::NAN, |(before, after)| (after - before) as f64)
 }
 
 /// Divides the clients among the members: equally, or by the groups that each leads.
@@ -130,9 +160,10 @@ fn measure(cluster: &mut Cluster, load: (u64, u64), options: &Options) -> Result
     let measure_ms = options.seconds * 1000;
     let run = |member| format!("run {bytes} {} {} {measure_ms}", shares[member], measure_ms / 5);
 
-    let cpu_before_us = cluster.cpu_us();
+    let (cpu_before_us, written_before) = (cluster.cpu_us(), cluster.written_bytes());
     let replies = cluster.ask::<4>(run)?;
-    let cpu_us = cluster.cpu_us().zip(cpu_before_us).map(|(after, before)| after - before);
+    let cpu_us = growth(cpu_before_us, cluster.cpu_us());
+    let written = growth(written_before, cluster.written_bytes());
 
     let [measured, acknowledged, failed] =
         [0, 1, 2].map(|column| replies.iter().map(|reply| reply[column]).sum::<u64>());
@@ -144,7 +175,8 @@ fn measure(cluster: &mut Cluster, load: (u64, u64), options: &Options) -> Result
     Ok(Measurement {
         per_second: measured as f64 / options.seconds as f64,
         p99_ms: p99_us as f64 / 1000.0,
-        cpu_us_per_command: cpu_us.map(|cpu_us| cpu_us as f64 / acknowledged as f64),
+        cpu_us_per_command: cpu_us / acknowledged as f64,
+        amplification: written / (3 * acknowledged * bytes) as f64,
         failed,
     })
 }
@@ -163,32 +195,50 @@ fn check_totals(cluster: &mut Cluster) -> Result<()> {
 
 /// Runs all loads on one cluster, because creating thousands of groups can take minutes.
 fn measure_all(system: &System, groups: u64, options: &Options) -> Result<Vec<Measurement>> {
-    let mut cluster = Cluster::start(system, groups, options.is_batched, &options.dir)?;
-    options.loads().map(|load| measure(&mut cluster, load, options)).collect()
+    let variables = [("UNBATCHED", !options.is_batched), ("STORE", options.is_store)];
+    let mut cluster = Cluster::start(system, groups, &variables, &options.dir)?;
+    let results = options.loads().map(|load| measure(&mut cluster, load, options));
+    let results = results.collect::<Result<_>>()?;
+
+    if options.is_store {
+        cluster.restart()?;
+        check_totals(&mut cluster)?;
+    }
+    Ok(results)
 }
 
 fn compare(options: &Options) -> Result<()> {
     let mut systems = vec![System::engine()?];
+    systems.extend(options.other_build.clone().map(System::other_build));
     for name in &options.peers {
         systems.push(System::peer(name)?);
     }
 
-    println!(
-        "| groups | bytes | clients | system | commands/s | p99 ms | CPU µs | failed | quorate ÷ it |"
-    );
-    println!("|--:|--:|--:|---|--:|--:|--:|--:|--:|");
+    print!("| groups | bytes | clients | system | requests/s | p99 ms | CPU µs ");
+    println!("| written | failed | quorate ÷ it |");
+    println!("|--:|--:|--:|---|--:|--:|--:|--:|--:|--:|");
     for &groups in &options.groups {
-        let results = systems.iter().map(|system| measure_all(system, groups, options));
-        let results: Vec<_> = results.collect::<Result<_>>()?;
+        // By run, system and load.
+        let mut runs: Vec<Vec<Vec<Measurement>>> = Vec::new();
+        for _ in 0..options.runs {
+            let results = systems.iter().map(|system| measure_all(system, groups, options));
+            runs.push(results.collect::<Result<_>>()?);
+        }
 
-        for (at, (bytes, clients)) in options.loads().enumerate() {
-            for (System { name, .. }, result) in systems.iter().zip(&results) {
-                let Measurement { per_second, p99_ms, cpu_us_per_command, failed } = result[at];
-                let cpu = cpu_us_per_command.map_or("-".into(), |us| format!("{us:.1}"));
-                let ratio = results[0][at].per_second / per_second;
+        for (load, (bytes, clients)) in options.loads().enumerate() {
+            for (system, System { name, .. }) in systems.iter().enumerate() {
+                let results = || runs.iter().map(|run| &run[system][load]);
+                let rate = median(results().map(|it| it.per_second));
+                let p99_ms = median(results().map(|it| it.p99_ms));
+                let cpu_us = median(results().map(|it| it.cpu_us_per_command));
+                let written = median(results().map(|it| it.amplification));
+                let failed: u64 = results().map(|it| it.failed).sum();
+                let ratio = median(
+                    runs.iter().map(|run| run[0][load].per_second / run[system][load].per_second),
+                );
 
-                print!("| {groups} | {bytes} | {clients} | {name} ");
-                println!("| {per_second:.0} | {p99_ms:.1} | {cpu} | {failed} | {ratio:.2} |");
+                print!("| {groups} | {bytes} | {clients} | {name} | {rate:.0} | {p99_ms:.1} ");
+                println!("| {cpu_us:.1} | {written:.1} | {failed} | {ratio:.2} |");
             }
         }
     }
@@ -198,7 +248,7 @@ fn compare(options: &Options) -> Result<()> {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.split_first() {
-        Some((first, rest)) if first == "quorate" => member::run(rest),
+        Some((first, rest)) if first == "quorate" || first == "other-build" => member::run(rest),
         _ => Options::parse(&args).and_then(|options| compare(&options)),
     };
     result.map_or_else(

@@ -21,6 +21,11 @@ impl System {
         Ok(System { name: "quorate".into(), program: std::env::current_exe()? })
     }
 
+    /// Returns the engine's member in another build of this benchmark.
+    pub fn other_build(program: PathBuf) -> System {
+        System { name: "other-build".into(), program }
+    }
+
     /// Builds the member of another library.
     pub fn peer(name: &str) -> Result<System> {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -33,6 +38,10 @@ impl System {
         } else {
             let (mut cargo, target) = (Command::new(env!("CARGO")), target.join("rust-members"));
             cargo.args(["build", "--release", "--locked", "--target-dir"]).arg(&target);
+            // The bindings would otherwise compile their own RocksDB.
+            if std::env::var_os("ROCKSDB_LIB_DIR").is_none() {
+                cargo.env("ROCKSDB_LIB_DIR", "/usr/lib");
+            }
             cargo.current_dir(sources.join("rust"));
             (cargo, target.join("release/rust-members"))
         };
@@ -51,6 +60,7 @@ pub fn is_dragonboat(name: &str) -> bool {
 /// Three member processes. Dropping the cluster kills them and removes their data.
 pub struct Cluster {
     members: Vec<(Child, BufReader<ChildStdout>)>,
+    commands: Vec<Command>,
     dir: PathBuf,
     /// Numbers of acknowledged and failed commands in all loads so far.
     pub acknowledged: u64,
@@ -58,10 +68,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn start(system: &System, groups: u64, is_batched: bool, parent: &Path) -> Result<Cluster> {
+    /// Starts the members, with each of the environment's `variables` that is true.
+    pub fn start(
+        system: &System,
+        groups: u64,
+        variables: &[(&str, bool)],
+        parent: &Path,
+    ) -> Result<Cluster> {
         let dir = parent.join(format!("engine-bench-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
-        let mut cluster = Cluster { members: Vec::new(), dir, acknowledged: 0, failed: 0 };
+        let mut cluster =
+            Cluster { members: Vec::new(), commands: Vec::new(), dir, acknowledged: 0, failed: 0 };
 
         let mut addresses = Vec::new();
         for listener in [(); 3].map(|()| TcpListener::bind("127.0.0.1:0")) {
@@ -72,14 +89,34 @@ impl Cluster {
             let mut command = Command::new(&system.program);
             command.arg(&system.name).arg(cluster.dir.join(index.to_string()));
             command.args([groups.to_string(), index.to_string()]).args(&addresses);
-            command.env_remove("UNBATCHED").envs((!is_batched).then_some(("UNBATCHED", "1")));
+            for &(name, is_set) in variables {
+                command.env_remove(name).envs(is_set.then_some((name, "1")));
+            }
+            cluster.commands.push(command);
+        }
+        cluster.restart()?;
+        Ok(cluster)
+    }
 
+    /// Kills any members that run, and starts them on their data directories.
+    pub fn restart(&mut self) -> Result<()> {
+        self.kill();
+        for command in &mut self.commands {
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let output = BufReader::new(child.stdout.take().expect("it is piped"));
-            cluster.members.push((child, output));
+            self.members.push((child, output));
         }
-        cluster.replies::<1>()?;
-        Ok(cluster)
+        self.replies::<1>().map(drop)
+    }
+
+    fn kill(&mut self) {
+        // All are killed first, so that none reports the end of another.
+        for (child, _) in &mut self.members {
+            let _ = child.kill();
+        }
+        for (mut child, _) in self.members.drain(..) {
+            let _ = child.wait();
+        }
     }
 
     /// Sends each member its line, and only then waits for the replies.
@@ -113,17 +150,20 @@ impl Cluster {
         }
         Some(ticks * CLOCK_TICK_US)
     }
+
+    /// Returns the bytes that the members have written for the disk, or `None` on a system without `/proc`.
+    pub fn written_bytes(&self) -> Option<u64> {
+        let of_member = |(child, _): &(Child, _)| {
+            let io = std::fs::read_to_string(format!("/proc/{}/io", child.id())).ok()?;
+            io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse::<u64>().ok()
+        };
+        self.members.iter().map(of_member).sum()
+    }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // All are killed first, so that none reports the end of another.
-        for (child, _) in &mut self.members {
-            let _ = child.kill();
-        }
-        for (child, _) in &mut self.members {
-            let _ = child.wait();
-        }
+        self.kill();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }

@@ -30,10 +30,10 @@ impl Proposal {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Batch {
-    origin: usize,
+struct Batch<C> {
+    origin: u32,
     id: u64,
-    commands: Vec<String>,
+    commands: Vec<C>,
 }
 
 struct Waiting {
@@ -43,7 +43,8 @@ struct Waiting {
 
 /// The batches that this member has proposed.
 pub struct Batches {
-    origin: usize,
+    /// The ID of this process, so that an entry from before a restart answers no client.
+    origin: u32,
     commands_max: usize,
     next_id: AtomicU64,
     waiting: Mutex<HashMap<u64, Waiting>>,
@@ -52,7 +53,7 @@ pub struct Batches {
 impl Batches {
     pub fn new(arguments: &Arguments) -> Batches {
         Batches {
-            origin: arguments.index,
+            origin: std::process::id(),
             commands_max: if arguments.is_batched { COMMANDS_MAX } else { 1 },
             next_id: AtomicU64::new(0),
             waiting: Mutex::default(),
@@ -72,24 +73,31 @@ impl Batches {
 
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             self.waiting.lock().unwrap().insert(id, Waiting { since, replies });
-            let batch = Batch { origin: self.origin, id, commands };
+            let batch = Batch::<String> { origin: self.origin, id, commands };
             entries.push((group, id, postcard::to_stdvec(&batch).expect("it encodes").into()));
         }
         entries
     }
 
-    /// Applies an entry's commands to its group's counter.
-    pub fn apply(&self, data: &[u8], counter: &mut u64) {
-        let batch: Batch = postcard::from_bytes(data).expect("an entry holds a batch");
+    /// Passes each of an entry's commands to `apply`, with the way to its client if that is here.
+    pub fn apply(&self, data: &[u8], mut apply: impl FnMut(&str, Option<oneshot::Sender<u64>>)) {
+        let batch: Batch<&str> = postcard::from_bytes(data).expect("an entry holds a batch");
         let own = (batch.origin == self.origin).then(|| self.take(batch.id)).flatten();
         let mut replies = own.map(|it| it.replies).unwrap_or_default().into_iter();
 
         for command in batch.commands {
+            apply(command, replies.next());
+        }
+    }
+
+    /// Applies an entry's commands to its group's counter.
+    pub fn count(&self, data: &[u8], counter: &mut u64) {
+        self.apply(data, |command, reply| {
             *counter += u64::from(!command.is_empty());
-            if let Some(reply) = replies.next() {
+            if let Some(reply) = reply {
                 let _ = reply.send(*counter);
             }
-        }
+        });
     }
 
     pub fn fail(&self, id: u64) {

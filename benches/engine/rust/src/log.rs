@@ -20,9 +20,9 @@ impl MessageExt for Entries {
     }
 }
 
-/// Writes records, and reports each `T` once its records are durable. No log is ever compacted.
+/// Writes records, and reports each `T` once its records are durable.
 pub struct Wal<T> {
-    engine: Arc<Engine>,
+    pub engine: Arc<Engine>,
     jobs: mpsc::Sender<(LogBatch, T)>,
 }
 

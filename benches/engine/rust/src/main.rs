@@ -1,7 +1,8 @@
 //! The members of the engine's benchmark on raft-rs and on openraft. `../../main.rs` is their driver.
 //!
 //! Both get what their libraries leave to the application from the same files: batches of commands, one
-//! raft-engine with one sync for all groups, and checksummed frames on TCP. Neither can restart.
+//! raft-engine with one sync for all groups, and checksummed frames on TCP. Only the key-value store on
+//! raft-rs trims its logs and can restart.
 
 mod batches;
 #[path = "../../clients.rs"]
@@ -9,7 +10,9 @@ mod clients;
 mod links;
 mod log;
 mod open_raft;
+mod raft_log;
 mod raft_rs;
+mod rocks;
 
 use clients::Arguments;
 use std::error::Error;

@@ -1,81 +1,41 @@
-//! A member on raft-rs. One thread steps all groups and applies their entries, and the WAL is written
-//! asynchronously, as in TiKV.
+//! A member on raft-rs. One thread steps all groups, and the WAL is written asynchronously, as in TiKV.
+//! That thread also applies the entries of counters. Those of the key-value store go to `rocks`.
 
 use crate::batches::{Batches, Proposal};
 use crate::clients::{self, Arguments, Member};
 use crate::links::Links;
-use crate::log::{Cache, Entries, Wal};
+use crate::log::{Entries, Wal};
+use crate::raft_log::{HARD_STATE, Log, Written};
+use crate::rocks::{Job, Rocks};
 use crate::{ELECTION_TICKS, HEARTBEAT_TICKS, Result, TICK_MS, index_of, node_id};
 use bytes::{Buf, BufMut, Bytes};
 use protobuf::Message as _;
-use raft::eraftpb::{ConfState, Entry, HardState, Message, Snapshot};
-use raft::{GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError};
-use raft_engine::LogBatch;
+use raft::eraftpb::Message;
+use raft::{RawNode, ReadOnlyOption, StateRole};
+use raft_engine::{Engine, LogBatch};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// An iteration takes at most this many inputs, so that a steady stream cannot delay its output.
 const INPUTS_MAX: usize = 4_096;
+/// TiKV's `raft-log-gc-tick-interval`.
+const TRIM_INTERVAL: Duration = Duration::from_secs(3);
+/// A read that a change of leader has lost fails after this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(7);
+
+type Readers = Vec<oneshot::Sender<()>>;
 
 enum Input {
     Propose(Proposal),
+    Read(usize, oneshot::Sender<()>),
+    /// Each group's index up to which the store is durable.
+    Trim(Vec<u64>),
     Messages(Vec<(usize, Message)>),
     Durable(Vec<Vec<Written>>),
-}
-
-/// A `Ready` that waits for the WAL.
-struct Written {
-    group: usize,
-    number: u64,
-    messages: Vec<Message>,
-}
-
-struct Log {
-    group: u64,
-    cache: Cache<Entry>,
-    wal: Arc<Wal<Vec<Written>>>,
-}
-
-impl Storage for Log {
-    fn initial_state(&self) -> raft::Result<RaftState> {
-        let voters = (0..3).map(node_id);
-        Ok(RaftState::new(HardState::default(), ConfState::from((voters, []))))
-    }
-
-    fn entries(
-        &self,
-        low: u64,
-        high: u64,
-        max_size: impl Into<Option<u64>>,
-        _: GetEntriesContext,
-    ) -> raft::Result<Vec<Entry>> {
-        let mut entries = self.cache.range(low..high, |old| self.wal.read(self.group, old));
-        raft::util::limit_size(&mut entries, max_size.into());
-        Ok(entries)
-    }
-
-    fn term(&self, index: u64) -> raft::Result<u64> {
-        match self.cache.get(index) {
-            Some(entry) => Ok(entry.term),
-            None if index == 0 => Ok(0),
-            None if index >= self.cache.end() => Err(StorageError::Unavailable.into()),
-            None => Ok(self.wal.read(self.group, index..index + 1)[0].term),
-        }
-    }
-
-    fn first_index(&self) -> raft::Result<u64> {
-        Ok(1)
-    }
-
-    fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.cache.end() - 1)
-    }
-
-    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        unreachable!("no log is compacted")
-    }
 }
 
 struct Group {
@@ -84,13 +44,21 @@ struct Group {
     /// The number of `Ready`s that wait for the WAL.
     unwritten: usize,
     is_stepped: bool,
+    /// The readers that wait for an index to be applied.
+    confirmed: Vec<(u64, Readers)>,
 }
 
 struct Core {
     groups: Vec<Group>,
     stepped: Vec<usize>,
     proposals: Vec<Proposal>,
-    batches: Batches,
+    batches: Arc<Batches>,
+    store: Option<mpsc::Sender<Job>>,
+    /// This iteration's readers, by group.
+    readers: BTreeMap<usize, Readers>,
+    /// The readers that wait for a read index, by its context.
+    asking: HashMap<Vec<u8>, (Instant, Readers)>,
+    last_read: u64,
     links: Links,
     wal: Arc<Wal<Vec<Written>>>,
     leads: Arc<[AtomicBool]>,
@@ -110,6 +78,7 @@ impl Core {
                 self.tick();
             }
             self.propose();
+            self.ask_read_indexes();
             self.finish_iteration();
         }
     }
@@ -124,6 +93,14 @@ impl Core {
     fn handle(&mut self, input: Input) {
         match input {
             Input::Propose(proposal) => self.proposals.push(proposal),
+            Input::Read(group, reader) => self.readers.entry(group).or_default().push(reader),
+            Input::Trim(indexes) => {
+                let mut records = LogBatch::default();
+                for (group, index) in self.groups.iter_mut().zip(indexes) {
+                    group.node.mut_store().trim(index, &mut records);
+                }
+                self.wal.write(records, Vec::new());
+            }
             Input::Messages(messages) => {
                 for (group, message) in messages {
                     // A forwarded proposal that is dropped times out at its origin.
@@ -142,6 +119,7 @@ impl Core {
 
     fn tick(&mut self) {
         self.batches.time_out();
+        self.asking.retain(|_, (since, _)| since.elapsed() < READ_TIMEOUT);
         for group in 0..self.groups.len() {
             if self.groups[group].node.tick() {
                 self.node(group);
@@ -154,6 +132,15 @@ impl Core {
             if self.node(group).propose(Vec::new(), data.into()).is_err() {
                 self.batches.fail(id);
             }
+        }
+    }
+
+    fn ask_read_indexes(&mut self) {
+        for (group, readers) in std::mem::take(&mut self.readers) {
+            self.last_read += 1;
+            let context = self.last_read.to_le_bytes().to_vec();
+            self.asking.insert(context.clone(), (Instant::now(), readers));
+            self.node(group).read_index(context);
         }
     }
 
@@ -174,7 +161,7 @@ impl Core {
 
     /// Returns what must wait for the WAL, if anything.
     fn handle_ready(&mut self, group: usize, records: &mut LogBatch) -> Option<Written> {
-        let Group { node, counter, unwritten, .. } = &mut self.groups[group];
+        let Group { node, counter, unwritten, confirmed, .. } = &mut self.groups[group];
         let mut ready = node.ready();
         if let Some(soft) = ready.ss() {
             self.leads[group].store(soft.raft_state == StateRole::Leader, Ordering::Relaxed);
@@ -182,8 +169,24 @@ impl Core {
         send(&mut self.links, group, ready.take_messages());
 
         let committed = ready.take_committed_entries();
-        for entry in committed.iter().filter(|entry| !entry.data.is_empty()) {
-            self.batches.apply(&entry.data, counter);
+        let last = committed.last().map(|entry| entry.index);
+        if let Some(store) = &self.store {
+            if last.is_some() {
+                _ = store.send(Job::Apply(group, committed));
+            }
+
+            for read in ready.take_read_states() {
+                let readers = self.asking.remove(&read.request_ctx);
+                confirmed.extend(readers.map(|(_, readers)| (read.index, readers)));
+            }
+            let applied = last.unwrap_or(node.raft.raft_log.applied);
+            for (_, readers) in confirmed.extract_if(.., |(index, _)| *index <= applied) {
+                _ = store.send(Job::Wake(readers));
+            }
+        } else {
+            for entry in committed.iter().filter(|entry| !entry.data.is_empty()) {
+                self.batches.count(&entry.data, counter);
+            }
         }
 
         // A new commit index alone need not be written.
@@ -191,7 +194,7 @@ impl Core {
         if must_sync {
             let hard = node.raft.hard_state();
             records.add_entries::<Entries>(group as u64, ready.entries()).expect("it has room");
-            records.put_message(group as u64, b"h".to_vec(), &hard).expect("it has room");
+            records.put_message(group as u64, HARD_STATE.to_vec(), &hard).expect("it has room");
         }
         if let Some(first) = ready.entries().first().map(|entry| entry.index) {
             node.mut_store().cache.replace(first, ready.take_entries());
@@ -199,9 +202,9 @@ impl Core {
 
         let (number, messages) = (ready.number(), ready.take_persisted_messages());
         node.advance_append_async(ready);
-        if let Some(last) = committed.last() {
-            node.advance_apply_to(last.index);
-            node.mut_store().cache.evict(last.index);
+        if let Some(last) = last {
+            node.advance_apply_to(last);
+            node.mut_store().cache.evict(last);
         }
 
         if must_sync || *unwritten > 0 && !messages.is_empty() {
@@ -243,11 +246,19 @@ fn decode(mut frame: Bytes) -> Vec<(usize, Message)> {
 struct Handle {
     inputs: mpsc::Sender<Input>,
     leads: Arc<[AtomicBool]>,
+    rocks: Option<Rocks>,
 }
 
 impl Member for Handle {
     async fn propose(&self, group: usize, command: String) -> Option<u64> {
         Proposal::ask(group, command, |it| _ = self.inputs.send(Input::Propose(it))).await
+    }
+
+    async fn read(&self, group: usize, key: &str) -> Option<usize> {
+        let (reader, confirmed) = oneshot::channel();
+        self.inputs.send(Input::Read(group, reader)).ok()?;
+        confirmed.await.ok()?;
+        self.rocks.as_ref()?.value_bytes(group, key)
     }
 
     fn leads(&self, group: usize) -> bool {
@@ -256,7 +267,7 @@ impl Member for Handle {
 }
 
 /// TiKV's settings, with the engine's timers.
-fn config(index: usize) -> raft::Config {
+fn config(index: usize, applied: u64) -> raft::Config {
     raft::Config {
         id: node_id(index),
         election_tick: ELECTION_TICKS as usize,
@@ -266,7 +277,21 @@ fn config(index: usize) -> raft::Config {
         check_quorum: true,
         pre_vote: true,
         batch_append: true,
+        read_only_option: ReadOnlyOption::LeaseBased,
+        applied,
         ..raft::Config::default()
+    }
+}
+
+/// Syncs the store, and has the logs trimmed. Each keeps one interval of entries for its followers.
+fn keep_trimming(rocks: &Rocks, groups: usize, engine: &Engine, inputs: &mpsc::Sender<Input>) {
+    loop {
+        let applied = (0..groups).map(|group| rocks.progress(group).0).collect();
+        std::thread::sleep(TRIM_INTERVAL);
+
+        rocks.sync();
+        _ = inputs.send(Input::Trim(applied));
+        engine.purge_expired_files().expect("the disk works");
     }
 }
 
@@ -277,11 +302,21 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let links = Links::open(arguments, move |it| _ = from_peers.send(Input::Messages(decode(it))))?;
 
     let logger = slog::Logger::root(slog::Discard, slog::o!());
+    let rocks = arguments.is_store.then(|| Rocks::open(&arguments.dir)).transpose()?;
     let mut groups = Vec::new();
-    for group in 0..arguments.groups as u64 {
-        let log = Log { group, cache: Cache::starting_at(1), wal: wal.clone() };
-        let node = RawNode::new(&config(arguments.index), log, &logger)?;
-        groups.push(Group { node, counter: 0, unwritten: 0, is_stepped: false });
+    for group in 0..arguments.groups {
+        let applied = rocks.as_ref().map_or(0, |rocks| rocks.progress(group).0);
+        let log = Log::open(wal.clone(), group as u64, applied)?;
+        let node = RawNode::new(&config(arguments.index, applied), log, &logger)?;
+        let confirmed = Vec::new();
+        groups.push(Group { node, counter: 0, unwritten: 0, is_stepped: false, confirmed });
+    }
+
+    let batches = Arc::new(Batches::new(arguments));
+    let store = rocks.as_ref().map(|rocks| rocks.spawn(arguments.groups, batches.clone()));
+    if let Some(rocks) = rocks.clone() {
+        let (groups, engine, inputs) = (arguments.groups, wal.engine.clone(), inputs.clone());
+        std::thread::spawn(move || keep_trimming(&rocks, groups, &engine, &inputs));
     }
 
     let leads: Arc<[_]> = groups.iter().map(|_| AtomicBool::new(false)).collect();
@@ -289,7 +324,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         groups,
         stepped: Vec::new(),
         proposals: Vec::new(),
-        batches: Batches::new(arguments),
+        batches,
+        store,
+        readers: BTreeMap::new(),
+        asking: HashMap::new(),
+        last_read: 0,
         links,
         wal,
         leads: leads.clone(),
@@ -299,5 +338,5 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     std::thread::spawn(move || core.run(queue));
-    clients::serve(&clients::runtime()?, Handle { inputs, leads }, arguments)
+    clients::serve(&clients::runtime()?, Handle { inputs, leads, rocks }, arguments)
 }

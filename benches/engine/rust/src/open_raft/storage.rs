@@ -163,7 +163,7 @@ impl RaftStateMachine<Types> for Machine {
             self.applied = Some(entry.log_id);
             match entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Normal(data) => self.batches.apply(&data.0, &mut self.counter),
+                EntryPayload::Normal(data) => self.batches.count(&data.0, &mut self.counter),
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(self.applied, membership)
                 }
