@@ -193,8 +193,12 @@ impl Core {
         let must_sync = ready.must_sync();
         if must_sync {
             let hard = node.raft.hard_state();
-            records.add_entries::<Entries>(group as u64, ready.entries()).expect("it has room");
-            records.put_message(group as u64, HARD_STATE.to_vec(), &hard).expect("it has room");
+            records
+                .add_entries::<Entries>(group as u64, ready.entries())
+                .expect("the batch is not full");
+            records
+                .put_message(group as u64, HARD_STATE.to_vec(), &hard)
+                .expect("the batch is not full");
         }
         if let Some(first) = ready.entries().first().map(|entry| entry.index) {
             node.mut_store().cache.replace(first, ready.take_entries());

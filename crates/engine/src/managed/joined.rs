@@ -35,7 +35,7 @@ impl Joined {
         Joined { version, open: Mutex::new(Some(Open { first, all: BytesMut::new(), count: 1 })) }
     }
 
-    /// Adds a command and returns its position, unless it is too late or there is no room.
+    /// Adds a command and returns its position, unless it is too late or the batch is full.
     #[inline]
     pub(crate) fn join(&self, command: &[u8]) -> Option<usize> {
         let mut open = lock(&self.open);

@@ -39,7 +39,7 @@ impl Links {
 pub(super) struct Link {
     calls: mpsc::Sender<Queued>,
     /// Limits the calls that wait for their responses.
-    room: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
 }
 
 struct Queued {
@@ -69,12 +69,12 @@ impl Link {
         let (calls, queue) = mpsc::channel(PENDING_PROPOSALS_MAX);
         let carrier = Carrier { shared: shared.clone(), peer, sent: Mutex::default() };
         shared.io.tasks.spawn("link", TaskKind::Shared, Box::pin(carrier.run(queue)));
-        Link { calls, room: Arc::new(Semaphore::new(PENDING_PROPOSALS_MAX)) }
+        Link { calls, in_flight: Arc::new(Semaphore::new(PENDING_PROPOSALS_MAX)) }
     }
 
     pub async fn call(&self, group: GroupId, call: Call) -> Response {
         let busy = Refusal { error: Error::TooManyRequests.into(), is_for_another_member: false };
-        let Ok(_room) = self.room.try_acquire() else { return Err(busy) };
+        let Ok(_permit) = self.in_flight.try_acquire() else { return Err(busy) };
 
         let is_repeatable = call.is_repeatable();
         let (caller, response) = oneshot::channel();

@@ -79,7 +79,7 @@ impl Budget {
         let (id, policy) = (group.id(), facts.config.trim);
         self.followers.set(id, 0);
         let for_streams = self.streams.total.min(policy.budget_bytes / 2);
-        let room = policy.budget_bytes.saturating_sub(self.followers.total + for_streams);
+        let free_bytes = policy.budget_bytes.saturating_sub(self.followers.total + for_streams);
 
         let replica = facts.replica(id);
         let is_worth_keeping = |index: &LogIndex| {
@@ -95,7 +95,7 @@ impl Budget {
             // A damaged entry cannot be sent.
             let is_whole = *index >= replica.log_start().0
                 && replica.damaged_from(index.next()).all(|damage| damage.index > held);
-            is_whole && bytes <= room && (are_few || beats_snapshot)
+            is_whole && bytes <= free_bytes && (are_few || beats_snapshot)
         };
 
         let needs = self.needs(facts, group).into_iter().filter(|index| *index < held);

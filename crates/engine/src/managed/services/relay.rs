@@ -247,7 +247,7 @@ pub(super) fn on_parcel(core: &mut Core<Managed>, from: NodeId, parcel: Parcel) 
     let Parcel { sender, receiver, mut after, messages } = parcel;
     let Some(stream) = messages.first().map(|message| message.stream) else { return };
 
-    // The clients keep half of the room for pending requests.
+    // The clients keep half of the limit on pending requests.
     let is_busy = core.pending() >= core.config().pending_max / 2 || core.is_disk_behind();
     if is_paused(core) || is_busy || core.extension.relay.streams.contains_key(&stream) {
         return;

@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 /// More than what precedes a command in its proposal.
 const PREFIX_BYTES_MAX: usize = 64;
-/// A larger command would leave little room for others.
+/// A larger command would leave little space for others.
 const COMMAND_BYTES_MAX: usize = 8 << 10;
 
 /// The request that a handle's next command may join.
