@@ -265,7 +265,8 @@ impl<'a> Fuzz<'a> {
             6 => Input::Transfer(self.node()),
             7 => {
                 let hurry = Input::Hurry { ticks: self.draws.below(3) as u32 };
-                let inputs = [Input::Campaign, Input::Rest, Input::Wake { silent_ticks: 3 }, hurry];
+                let wake = Input::Wake { silent_ticks: 3, is_proposing: false };
+                let inputs = [Input::Campaign, Input::Rest, wake, hurry];
                 inputs[self.draws.below(4) as usize].clone()
             }
             8 | 9 => {

@@ -249,11 +249,6 @@ impl Leader {
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
-
-            // All peers were just marked inactive, and the host avoids inactive peers when it picks
-            // the target of a leadership transfer. Send a heartbeat now, so that their replies mark
-            // them active again.
-            self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
 
         if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
@@ -305,12 +300,18 @@ impl Leader {
 
     /// Resumes leading after quiescence. All peers are marked active so that the next quorum check
     /// passes: they got no heartbeats while the group was quiesced, and so could not reply.
-    pub fn wake(&mut self, common: &mut Common, fx: &mut Effects) {
+    pub fn wake(&mut self, common: &mut Common, is_proposing: bool, fx: &mut Effects) {
         common.election_elapsed = 0;
         for peer in self.peers.values_mut() {
             peer.active = true;
         }
-        self.heartbeat(common, fx);
+
+        if is_proposing {
+            // The append postpones this heartbeat again.
+            self.heartbeat_elapsed = common.config.heartbeat_ticks;
+        } else {
+            self.heartbeat(common, fx);
+        }
     }
 
     /// Commits the highest index that a quorum has persisted, if its entry is from the current

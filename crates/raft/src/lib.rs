@@ -471,6 +471,8 @@ pub enum Input {
     Wake {
         /// Number of ticks since the host last heard from the node that leads this group.
         silent_ticks: u32,
+        /// Whether a proposal follows. Its append then wakes the followers, without a heartbeat.
+        is_proposing: bool,
     },
 }
 

@@ -158,7 +158,7 @@ impl CoreConfig {
 #[derive(Clone, Copy, Debug)]
 pub struct QuiescenceConfig {
     /// Number of idle ticks after which a group quiesces. It also waits for its followers' replies,
-    /// however long they take.
+    /// however long they take. The default ends just before a Raft heartbeat would be due.
     pub after_ticks: u32,
     /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
     /// simultaneous elections would delay the heartbeats of busy groups.
@@ -167,7 +167,7 @@ pub struct QuiescenceConfig {
 
 impl Default for QuiescenceConfig {
     fn default() -> QuiescenceConfig {
-        QuiescenceConfig { after_ticks: 5, woken_per_tick: 512 }
+        QuiescenceConfig { after_ticks: 2, woken_per_tick: 512 }
     }
 }
 

@@ -368,7 +368,11 @@ impl HashCheck {
         }
         let gap_ms = RESEND_MS.min(report_gap_ms(facts));
         let left_ms = (self.sent_ms + gap_ms).saturating_sub(facts.now_ms + 1);
-        (left_ms / facts.config.tick_ms) as u32
+
+        let has_news = group.applied > self.sent_index;
+        let idle_ticks = if has_news { facts.host.idle_ticks(group.id()) } else { 0 };
+        let until_idle = facts.config.quiescence.after_ticks.saturating_sub(idle_ticks + 1);
+        until_idle.min((left_ms / facts.config.tick_ms) as u32)
     }
 
     /// Returns whether this member leads the group, and has seen `member` match a majority of the
@@ -415,7 +419,10 @@ impl HashCheck {
         group: &GroupState,
         has_failed: bool,
     ) -> Option<Vec<(LogIndex, u64)>> {
-        let gap_ms = if group.is_root() { 0 } else { report_gap_ms(facts) };
+        // The leader of an idle group needs current hashes to quiesce it.
+        let is_urgent = group.is_root()
+            || facts.host.idle_ticks(group.id()) >= facts.config.quiescence.after_ticks;
+        let gap_ms = if is_urgent { 0 } else { report_gap_ms(facts) };
         let has_news = group.applied > self.sent_index && facts.now_ms >= self.sent_ms + gap_ms;
         let is_due = has_news || facts.now_ms >= self.sent_ms + RESEND_MS;
         if !is_due || !group.has_leader() {
@@ -490,10 +497,9 @@ pub fn majority_wait_ms(facts: &Facts) -> u64 {
     facts.config.scaled_ms(MAJORITY_WAIT_MS)
 }
 
-/// Returns the shortest time between two reports of a non-root group, of which there may be thousands.
-/// A leader needs current hashes to quiesce a group, but first waits for this long anyway.
+/// Returns the shortest time between two reports of a busy non-root group, of which there may be thousands.
 fn report_gap_ms(facts: &Facts) -> u64 {
-    u64::from(facts.config.quiescence.after_ticks) * facts.config.tick_ms
+    5 * facts.config.tick_ms
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //!
 //! A member that has non-root groups sends every peer a node heartbeat (`NodeHeartbeat`) on each
 //! tick, to show that it is alive. A peer is *present* while its messages keep arriving.
+//! While a group has commands, its appends serve as its heartbeats, and it quiesces before one of its
+//! own is due. So only reads and faults cause Raft heartbeats.
 //!
 //! | replica | quiesces | wakes |
 //! |---|---|---|

@@ -263,12 +263,17 @@ impl Host {
     /// Wakes the group if it is quiesced, and resets its idle time. Does nothing without a local
     /// replica.
     pub fn wake(&mut self, group: GroupId) {
+        self.wake_for(group, false);
+    }
+
+    /// Like `wake`. See `Input::Wake` for `is_proposing`.
+    pub(crate) fn wake_for(&mut self, group: GroupId, is_proposing: bool) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         slot.catch_up(self.ticks);
         if slot.idle_ticks.replace(0).is_none() {
             let silent_ticks = self.silence.ticks(slot.replica.leader());
             self.awake.insert(group, 0);
-            self.step(group, Input::Wake { silent_ticks });
+            self.step(group, Input::Wake { silent_ticks, is_proposing });
         }
     }
 

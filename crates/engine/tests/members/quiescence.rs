@@ -27,6 +27,26 @@ fn quiesced_groups_send_nothing_and_serve_at_once() {
 }
 
 #[test]
+fn a_group_sends_only_what_its_commands_need_at_any_rate() {
+    let sent = |cluster: &Cluster| -> u64 {
+        cluster.ids().into_iter().map(|id| cluster.member(id).core.counters().1).sum()
+    };
+    for period_ms in [100, 200, 300, 400, 700, 2_000] {
+        let mut cluster = Cluster::quiesced(GROUPS);
+        let leader = cluster.leader(SOME).unwrap();
+        let (before, began_ms) = (sent(&cluster), cluster.now_ms());
+        for round in 1..=20 {
+            cluster.write(leader, SOME, "a", "1").unwrap();
+            cluster.run(began_ms + round * period_ms - cluster.now_ms());
+        }
+
+        let of_root = 20 * period_ms / 100 * 4;
+        let each = "an append, its reply and a commit notice for each follower";
+        assert_eq!(sent(&cluster) - before - of_root, 20 * 6, "every {period_ms} ms: {each}");
+    }
+}
+
+#[test]
 fn quiesced_groups_survive_a_member_and_catch_it_up_without_requests() {
     let mut cluster = Cluster::quiesced(GROUPS);
     let (gone, stays) = (cluster.leader(SOME).unwrap(), cluster.follower(SOME));

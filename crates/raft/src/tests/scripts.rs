@@ -176,7 +176,7 @@ impl Script {
             "unreachable" => {
                 self.step(node(), Input::Unreachable(id(arg(1).expect("which"))));
             }
-            "wake" => self.step(node(), Input::Wake { silent_ticks: 0 }),
+            "wake" => self.step(node(), Input::Wake { silent_ticks: 0, is_proposing: false }),
             "trim" => {
                 let index = LogIndex(number(arg(1).expect("an index")));
                 self.step(node(), Input::Trim { index });

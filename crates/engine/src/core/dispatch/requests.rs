@@ -172,7 +172,7 @@ impl<M: StateMachine> Core<M> {
         if !may_batch {
             return self.dispatch(seq);
         }
-        self.wake(group);
+        self.facts.host.wake_for(group, true);
         let queue = &mut self.groups.get_mut(&group).expect("this member hosts the group").queue;
         self.proposals.open_batch(group, queue, seq);
     }
@@ -295,7 +295,7 @@ impl<M: StateMachine> Core<M> {
     /// Sends a pending request on its way, or parks it.
     fn dispatch(&mut self, seq: u64) {
         let Some(group) = self.proposals.group_of(seq) else { return };
-        self.wake(group);
+        self.facts.host.wake_for(group, true);
 
         let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
         match self.proposals.dispatch(&self.facts, &entry.state, &mut entry.queue, seq) {
@@ -330,7 +330,7 @@ impl<M: StateMachine> Core<M> {
 
     pub(super) fn release_forwarded(&mut self, group: GroupId) {
         if self.proposals.release_forwarded(&self.facts, group) {
-            self.wake(group);
+            self.facts.host.wake_for(group, true);
         }
     }
 
