@@ -25,6 +25,7 @@ mod failover;
 mod figures;
 mod floor;
 mod grey;
+mod incidents;
 mod keyspaces;
 mod kubernetes;
 mod large;
@@ -145,6 +146,10 @@ struct Options {
     /// Only measure the deletion of --keys keys in one request.
     #[arg(long, group = "mode")]
     delete: bool,
+    /// Only measure the cost of recording authors, a list of 10,000 clients, a polite client beside a
+    /// flood, and a revert of --keys keys.
+    #[arg(long, group = "mode")]
+    incidents: bool,
     /// Only measure puts while a store file with --keys keys shrinks.
     #[arg(long, group = "mode")]
     shrink: bool,
@@ -242,6 +247,10 @@ async fn run(options: &Options) -> bool {
     }
     if options.delete {
         delete::run(options).await;
+        return false;
+    }
+    if options.incidents {
+        incidents::run(options).await;
         return false;
     }
     if options.shrink {

@@ -86,6 +86,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: member {{ $labels.server_id }} has a {{ $labels.alarm_type }} alarm"
           description: "NOSPACE means that writes that add data are refused; see docs/operate/disk-full.md. CORRUPT means that the member's data differs from that of the other members; keep a copy of its data directory, and run 'quorate ctl diagnose'."
+      - alert: QuorateKeyspaceAlarm
+        expr: max by (job, keyspace) (quorate_keyspace_alarms) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} has an alarm"
+          description: "The keyspace refuses some or all requests. Run 'quorate ctl --keyspace=root@{{ $labels.keyspace }} diagnose'."
+      - alert: QuorateCertificateExpiring
+        expr: |
+          min by (job, certificate, keyspace) (
+            quorate_certificate_expiry_timestamp_seconds and quorate_certificate_expiring == 1
+          ) - time()
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }}: a {{ $labels.certificate }} certificate expires in {{ $value | humanizeDuration }}"
+          description: "Run 'quorate ctl diagnose' to see which one. See docs/operate/incidents.md."
       - alert: QuorateDiskFull
         expr: max by (job, instance, file) (quorate_disk_full) == 1
         for: 1m

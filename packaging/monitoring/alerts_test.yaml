@@ -346,3 +346,27 @@ tests:
             exp_annotations:
               summary: "Member c cannot serve its clients by itself"
               description: "It forwards their calls while it reaches a member that can. Run 'quorate ctl diagnose'."
+  # A tenant is full, and a certificate has two days left.
+  - interval: 1m
+    input_series:
+      - { series: 'quorate_keyspace_alarms{job="quorate",instance="a",keyspace="full"}', values: '1x20' }
+      - { series: 'quorate_keyspace_alarms{job="quorate",instance="a",keyspace="free"}', values: '0x20' }
+      - { series: 'quorate_certificate_expiring{job="quorate",instance="a",certificate="peer-port",keyspace="default"}', values: '1x20' }
+      - { series: 'quorate_certificate_expiring{job="quorate",instance="a",certificate="client-port",keyspace="default"}', values: '0x20' }
+      - { series: 'quorate_certificate_expiry_timestamp_seconds{job="quorate",instance="a",certificate="peer-port",keyspace="default"}', values: '173700x20' }
+      - { series: 'quorate_certificate_expiry_timestamp_seconds{job="quorate",instance="a",certificate="client-port",keyspace="default"}', values: '9000000x20' }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: QuorateKeyspaceAlarm
+        exp_alerts:
+          - exp_labels: { job: quorate, keyspace: full, severity: critical }
+            exp_annotations:
+              summary: "quorate: keyspace full has an alarm"
+              description: "The keyspace refuses some or all requests. Run 'quorate ctl --keyspace=root@full diagnose'."
+      - eval_time: 15m
+        alertname: QuorateCertificateExpiring
+        exp_alerts:
+          - exp_labels: { job: quorate, certificate: peer-port, keyspace: default, severity: warning }
+            exp_annotations:
+              summary: "quorate: a peer-port certificate expires in 2d 0h 0m 0s"
+              description: "Run 'quorate ctl diagnose' to see which one. See docs/operate/incidents.md."

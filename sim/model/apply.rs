@@ -101,6 +101,7 @@ impl Write<'_> {
             Command::SkipRevisions { .. } => {
                 unreachable!("the operator's cluster has its own model")
             }
+            Command::Audit(_) => Ok(Reply::Load),
             Command::Compressed(_) => unreachable!("the model gets the values as they were sent"),
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|by| by.term != term) {

@@ -321,7 +321,21 @@ impl Model {
         RangeReply { kvs, more, count }
     }
 
+    /// A compaction may have removed any deletion of a key that does not exist.
+    fn last_change(&self, key: &[u8], revision: i64) -> i64 {
+        let mut versions = self.keys.get(key).into_iter().flatten();
+        match versions.rfind(|version| version.main <= revision) {
+            Some(Version { main, kv: Some(_) }) => *main,
+            deleted => deleted.map_or(self.compacted, |version| version.main.max(self.compacted)),
+        }
+    }
+
     fn holds(&self, compare: &Compare, revision: i64) -> bool {
+        if let CompareTarget::Changed(_) = compare.target {
+            let mod_revision = self.last_change(&compare.range.key, revision);
+            return holds_for(compare, &KeyValue { mod_revision, ..KeyValue::default() });
+        }
+
         let found = self.live_at(&compare.range, revision);
         if found.is_empty() {
             if matches!(compare.target, CompareTarget::Value(_)) {
@@ -337,7 +351,7 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match &compare.target {
         CompareTarget::Version(v) => kv.version.cmp(v),
         CompareTarget::Create(v) => kv.create_revision.cmp(v),
-        CompareTarget::Mod(v) => kv.mod_revision.cmp(v),
+        CompareTarget::Mod(v) | CompareTarget::Changed(v) => kv.mod_revision.cmp(v),
         CompareTarget::Lease(v) => kv.lease.0.cmp(v),
         CompareTarget::Value(v) => kv.value.cmp(v),
         CompareTarget::Unknown => std::cmp::Ordering::Equal,
@@ -361,7 +375,7 @@ fn check_alarms(alarms: &BTreeSet<(NodeId, AlarmKind)>, command: &Command) -> Re
             (true, false)
         }
         Command::Load(_) | Command::Migration(_) | Command::Compressed(_) => (true, true),
-        Command::SkipRevisions { .. } => (false, false),
+        Command::SkipRevisions { .. } | Command::Audit(_) => (false, false),
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => (false, false),
     };
     if changes && raised(AlarmKind::Corrupt) {

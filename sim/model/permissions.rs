@@ -10,6 +10,7 @@
 
 use super::users::Users;
 use bytes::Bytes;
+use quorate_kv::types::audit::AuditCommand;
 use quorate_kv::types::auth::{AuthCommand, Caller, Permission, ROOT};
 use quorate_kv::types::command::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use quorate_kv::types::{ApiError, Command, KeyRange, LeaseId};
@@ -132,6 +133,9 @@ impl Users {
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
             Command::Auth(_) | Command::Compact(_) => self.admin(caller),
+            Command::Audit(audit) if matches!(**audit, AuditCommand::LimitClients(_)) => {
+                self.admin(caller)
+            }
             // These commands need no check when they are applied. Either a member issued them
             // itself, or the API checked the caller before proposing them.
             Command::LeaseRevoke { .. }
@@ -139,6 +143,7 @@ impl Users {
             | Command::LeaseCheckpoint { .. }
             | Command::SkipRevisions { .. }
             | Command::Load(_)
+            | Command::Audit(_)
             | Command::Migration(_)
             | Command::Alarm(_) => Ok(()),
         }

@@ -17,9 +17,11 @@ use hyper_util::rt::TokioIo;
 use madsim::task::AbortHandle;
 use quorate::api::Spawner;
 use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
+use quorate_engine::io::sockets::Origin;
 use quorate_engine::tls::AcceptedConnection;
 use quorate_engine::tls::stream::{Peekable, Stream};
 use quorate_raft::types::prng::Prng;
+use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
@@ -56,6 +58,8 @@ pub struct Target<'a> {
 pub struct Connections {
     wheel: Arc<Wheel>,
     pool: Mutex<Vec<Pooled>>,
+    /// Each client's number, by the location of its identity. The reference keeps that location from being reused.
+    numbers: Mutex<BTreeMap<usize, (u16, Weak<Mutex<Prng>>)>>,
 }
 
 /// An open HTTP/2 connection. As in real programs, a client has one for each member and keyspace.
@@ -69,7 +73,19 @@ struct Pooled {
 
 impl Connections {
     pub fn new(wheel: Arc<Wheel>) -> Connections {
-        Connections { wheel, pool: Mutex::default() }
+        Connections { wheel, pool: Mutex::default(), numbers: Mutex::default() }
+    }
+
+    /// Returns where a client's connections come from. Each client has a host of its own.
+    pub fn origin_of(&self, client: Option<&Delays>) -> Origin {
+        let Some(client) = client else { return Origin::Unix };
+        let mut numbers = lock(&self.numbers);
+
+        let next = numbers.len() as u16;
+        let (number, _) =
+            numbers.entry(Arc::as_ptr(client).addr()).or_insert((next, Arc::downgrade(client)));
+        let [high, low] = number.to_be_bytes();
+        Origin::Tcp(([10, 9, high, low], 1 + *number).into())
     }
 
     /// Resets a random connection. Returns false if there is none.
@@ -146,7 +162,8 @@ impl Connections {
         let (client, near) = tokio::io::duplex(BUFFER_BYTES);
         let (far, member) = tokio::io::duplex(BUFFER_BYTES);
         let stream = Stream::Inside(Peekable::new(member));
-        let accepted = AcceptedConnection { stream, common_name: None, server_name: None };
+        let from = self.origin_of(target.delays);
+        let accepted = AcceptedConnection { stream, from, certificate: None, server_name: None };
         let port = target.port.ok_or(Failure::Unprocessed)?;
         port.try_send(accepted).map_err(|_| Failure::Unprocessed)?;
 

@@ -41,7 +41,8 @@ pub async fn send(
     let (front, sim_process) = listening.ok_or(Failure::Unprocessed)?;
     let (head, headed) = oneshot::channel();
     let (parts, piped) = mpsc::channel(PARTS_MAX);
-    let via = sim_process.direct_clients.connection_of(delays);
+    let connect = || front.connect(world.connections.origin_of(delays), None);
+    let via = sim_process.direct_clients.connection_of(delays, connect);
     serve(&sim_process, front, (request, via), head, parts);
 
     let response = headed.await.map_err(|_| Failure::Lost)?;

@@ -2,8 +2,8 @@
 
 use super::rpc::Channel;
 use bytes::{Bytes, BytesMut};
-use quorate::api::proto::quorate::KeyspaceExportRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::quorate::{KeyspaceExportRequest, KeyspaceRow};
 use quorate::backup::{self, Source};
 use quorate::bbolt;
 use quorate::kv::codec::load::encode_chunk;
@@ -46,12 +46,25 @@ impl Export {
         LogIndex(u64::from_be_bytes(read().expect("an export records its applied index")))
     }
 
-    /// Returns the chunks that restore revision `until` and then skip `skipped` revisions. Unlike
-    /// those of `keyspace restore`, each has at most `versions` key versions.
-    pub fn chunks(&self, until: Option<i64>, skipped: i64, versions: usize) -> Vec<LoadChunk> {
+    fn open(&self) -> backup::Snapshot {
         let source = backup::open(&self.0, Path::new(PATH)).expect("an export is a valid file");
         source.verify_checksum().expect("the export has a valid checksum");
         let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
+        snapshot
+    }
+
+    /// Returns the rows of the audit up to revision `until`.
+    pub fn audit(&self, until: i64) -> Vec<KeyspaceRow> {
+        let snapshot = self.open();
+        let rows = snapshot.audit(GroupId::ROOT, until).expect("an export is valid");
+        let rows = rows.map(|row| row.expect("an export is valid"));
+        rows.map(|(key, value)| KeyspaceRow { key, value }).collect()
+    }
+
+    /// Returns the chunks that restore revision `until` and then skip `skipped` revisions. Unlike
+    /// those of `keyspace restore`, each has at most `versions` key versions.
+    pub fn chunks(&self, until: Option<i64>, skipped: i64, versions: usize) -> Vec<LoadChunk> {
+        let snapshot = self.open();
         let mut whole = snapshot
             .chunks(GroupId::ROOT, until, skipped)
             .expect("the requested revision is not compacted");

@@ -10,7 +10,7 @@ use super::session::Session;
 use super::tenants::Tenant;
 use super::watch::Watcher;
 use super::world::{Condition, Keyspace, Role, World};
-use super::{damage, idle_keyspaces, locks, membership, unknown_peer};
+use super::{damage, idle_keyspaces, incidents, locks, membership, unknown_peer};
 use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::is_corrupted;
 use crate::isolation::lock;
@@ -166,6 +166,11 @@ impl FinalChecks {
         super::damage::check_repaired(&world).await?;
         self.settle().await?;
         self.compare().await?;
+        if let Some(keyspace) = world.keyspace() {
+            for host in world.hosts() {
+                incidents::check_authors(&world, &self.session, &keyspace, host).await?;
+            }
+        }
         self.stop_all().await
     }
 

@@ -145,11 +145,19 @@ impl Administrator {
         let (clone, cluster_id) = self.create(true).await;
         ensure!(clone.group > source.group, "clone-content", "{clone:?} reuses a cluster ID");
         lock(&world.checker).add_group(clone.group, restored)?;
-        for piece in encode(chunks) {
+        let last = until.unwrap_or(newest);
+        lock(&world.authors).copy(source.group, clone.group, last);
+        let audit = export.audit(last);
+        let audit = audit.chunks(8).map(|rows| (Default::default(), rows.to_vec()));
+
+        for (piece, audit) in
+            audit.chain(encode(chunks).into_iter().map(|piece| (piece, Vec::new())))
+        {
             let request = &own::KeyspaceLoadRequest {
                 name: clone.name.clone(),
                 cluster_id,
                 piece,
+                audit,
                 open: true,
                 ..Default::default()
             };

@@ -16,6 +16,7 @@
 
 mod application;
 mod auth;
+mod authors;
 mod checker;
 mod clean_stop;
 mod clients;
@@ -38,6 +39,7 @@ mod flags;
 mod gateway;
 mod hold;
 mod idle_keyspaces;
+mod incidents;
 mod inspection;
 mod keyspaces;
 mod lasting;
@@ -128,6 +130,8 @@ pub fn self_check() {
     tenants::self_check();
     keyspaces::self_check();
     closed_keyspaces::self_check();
+    authors::self_check();
+    incidents::self_check();
     revocations::self_check();
     locks::self_check();
     leaderless::self_check();
@@ -229,6 +233,7 @@ async fn run_phases(world: &Arc<World>) {
             recorder.check(administration.await)
         }),
         wait::spawn(world, "the creation of idle keyspaces", idle_keyspaces::create(world.clone())),
+        wait::spawn(world, "an operator's work on incidents", incidents::run(world.clone())),
     ];
     if world.plan.on(Fault::Locks) {
         locks::spawn(world);

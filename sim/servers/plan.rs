@@ -53,6 +53,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::ManyGroups,
     Fault::Auth,
     Fault::Locks,
+    Fault::Incidents,
     Fault::Buggify,
     Fault::Settings,
     Fault::Copies,

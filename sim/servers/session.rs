@@ -1,5 +1,6 @@
 //! Sends the workload's calls as RPCs, and has each response checked against the model.
 
+use super::authors::Writer;
 use super::checker::{Response, Sent};
 use super::failure::is_unprocessed;
 use super::rpc::Channel;
@@ -17,10 +18,13 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::kv::mvcc::is_read_only;
 use quorate::kv::types::Command;
+use quorate::kv::types::GroupId;
 use quorate_dst::ensure;
 use quorate_dst::faults::Fault;
 use quorate_dst::kit::raft::Checked;
+use quorate_engine::io::sockets::Origin;
 use quorate_engine::types::limits::request_timeout_ms;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::prng::Prng;
 use std::sync::{Arc, Mutex};
 use tonic::{Code, Status};
@@ -68,6 +72,29 @@ impl Session {
 
     pub fn draw(&self, below: u64) -> u64 {
         lock(&self.rng).below(below)
+    }
+
+    /// Returns the address from which all of the session's calls come, if there is only one.
+    pub fn address(&self) -> Option<String> {
+        let Origin::Tcp(address) = self.world.connections.origin_of(Some(&self.rng)) else {
+            return None;
+        };
+        self.spreading.is_none().then(|| address.to_string())
+    }
+
+    /// Returns the author of a write that begins now, unless a member may still be too old to record it.
+    fn as_writer(&self, group: GroupId) -> Option<Writer> {
+        let world = &self.world;
+        let records = |host| {
+            world.node(host).is_some_and(|it| it.cluster_state().version >= ClusterVersion::V6)
+        };
+        if !lock(&world.authors).are_recorded && !world.hosts().all(records) {
+            return None;
+        }
+        lock(&world.authors).are_recorded = true;
+
+        let has_auth = lock(&world.checker).history.model(group).users().is_enabled();
+        Some(Writer { user: self.user, address: self.address(), has_auth })
     }
 
     pub fn any_host(&self) -> usize {
@@ -224,6 +251,7 @@ impl Session {
         let recorder = &world.recorder;
         let id = lock(&world.checker).history.begin(recorder.now_us(), group, call.clone());
         let mut sent = Sent { id, group, user, call };
+        let writer = self.as_writer(group);
 
         let is_lost = self.draw(LOST_ANSWER_ONE_IN) == 0 && world.plan.on(Fault::LostReply);
         let outcome = self.attempt((keyspace, host), &mut sent).await;
@@ -251,6 +279,7 @@ impl Session {
                         it.revision = it.revision.max(revision);
                     });
                 }
+                lock(&world.authors).wrote(group, response, writer);
                 lock(&world.checker).check_response(now_us, &sent, response)
             }
             Err(status) => {

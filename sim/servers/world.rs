@@ -170,6 +170,7 @@ pub struct World {
     /// Whether clients use real connections. Otherwise they call the members' services directly.
     pub has_connections: bool,
     pub connections: Connections,
+    pub authors: Mutex<super::authors::Authors>,
     /// For each machine, makes the clients cancel the calls that wait there.
     pub cancellations: Vec<Notify>,
     /// The checkers of etcd's invariants, and those of the engine's.
@@ -225,6 +226,7 @@ impl World {
         Arc::new(World {
             fabric: Fabric::new(&plan, recorder.clone()),
             has_connections: super::plan::has_connections(&plan),
+            authors: Mutex::default(),
             connections: Connections::new(recorder.wheel.clone()),
             cancellations: (0..plan.members).map(|_| Notify::new()).collect(),
             checker: Mutex::new(Checker::new(&plan, recorder.is_verbose)),

@@ -15,6 +15,7 @@ use quorate::api::rpc_table;
 use quorate::api::rpc_table::Access as RpcAccess;
 use quorate::kv::auth::Need;
 use quorate::kv::mvcc::ReadError;
+use quorate::kv::types::audit::{Author, Identity, Origin};
 use quorate::kv::types::auth::{AuthCommand, Caller};
 use quorate::kv::types::command::AlarmAction;
 use quorate::kv::types::{ApiError, Command, GroupId, LogIndex, StorageError};
@@ -96,6 +97,7 @@ fn rpc_of(command: &Command) -> Option<&'static str> {
         },
         Command::LeaseCheckpoint { .. }
         | Command::SkipRevisions { .. }
+        | Command::Audit(_)
         | Command::Load(_)
         | Command::Migration(_)
         | Command::Compressed(_) => return None,
@@ -294,7 +296,13 @@ pub(crate) impl World {
             Call::Write(command) => {
                 let caller = logged_caller(command, caller);
                 self.app.history.set_caller(call, caller.clone());
-                let mut command = quorate::kv::Request { caller, command: command.clone() };
+                let version = self.live(m).member.core.root().version;
+                let origin = (version >= ClusterVersion::V6 && command.has_origin()).then(|| {
+                    let identity =
+                        Identity { user: format!("user-{}", call % 3), ..Identity::default() };
+                    Origin { time_ms: call, author: Author::new(&identity, 0) }
+                });
+                let mut command = quorate::kv::Request { caller, origin, command: command.clone() };
 
                 // Every other write is left to the replicas to compress, as a large one would be.
                 let core = &self.live(m).member.core;

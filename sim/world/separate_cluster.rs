@@ -27,6 +27,6 @@ pub fn write(
     cluster.request(m, |token| Action::Propose {
         group,
         token,
-        command: quorate::kv::Request { caller, command },
+        command: quorate::kv::Request { caller, origin: None, command },
     })
 }

@@ -1,7 +1,7 @@
 //! The entry point for every client request. A [`Front`] holds the services of one keyspace.
 //!
 //! `entry` screens the request and selects its keyspace, `routes` finds where that is served, `rpc`
-//! admits the request and calls the service, and `response` follows the response to its end. `outages`
+//! admits the request, `services` calls its service, and `response` follows the response to its end. `outages`
 //! takes over while this member cannot serve. Requests that are not gRPC go to `http_endpoints`, and those on a peer port to `peer_port`.
 //!
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
@@ -21,6 +21,7 @@ mod remote;
 mod response;
 mod routes;
 mod rpc;
+mod services;
 mod setup;
 mod stream_end;
 mod web_pages;
@@ -33,17 +34,6 @@ use crate::api::dispatch::http_options::HttpOptions;
 use crate::api::health_checks::Checks;
 use crate::api::routing::detour::Destination;
 use crate::api::rpc_table::Counters;
-use crate::api::services::access::KeyspaceAccess;
-use crate::api::services::auth::AuthService;
-use crate::api::services::cluster::ClusterService;
-use crate::api::services::election::ElectionService;
-use crate::api::services::keyspaces::KeyspacesService;
-use crate::api::services::kv::KvService;
-use crate::api::services::lease::LeaseService;
-use crate::api::services::lock::LockService;
-use crate::api::services::maintenance::MaintenanceService;
-use crate::api::services::storage::StorageService;
-use crate::api::services::upgrade::UpgradeService;
 use crate::api::services::watch::WatchService;
 use crate::member::NodeHandle;
 use quorate_engine::tls::AcceptedConnection;
@@ -65,17 +55,7 @@ struct Services {
     destination: Arc<Destination>,
     routes: Mutex<RouteCache>,
     read_rounds: read_rounds::ReadRounds,
-    kv: KvService,
     watch: WatchService,
-    lease: LeaseService,
-    cluster: ClusterService,
-    maintenance: MaintenanceService,
-    auth: AuthService,
-    lock: LockService,
-    election: ElectionService,
-    keyspaces: KeyspacesService,
-    storage: StorageService,
-    upgrade: UpgradeService,
 }
 
 impl Front {
@@ -114,29 +94,17 @@ impl Front {
     fn of(node: NodeHandle, keyspace: Option<String>, setup: Setup) -> Front {
         // This limit applies to received messages. Responses have no size limit.
         let bytes = node.limits().request_bytes_max + GRPC_OVERHEAD_BYTES;
-        let Setup { options, counters, naming, relay, .. } = setup.clone();
-        let watch = WatchService::new(node.clone(), options.clone(), bytes, counters.clone());
-        let access = KeyspaceAccess::new(&node);
-        let lease = LeaseService { node: access.clone(), options: options.clone(), counters };
+        let Setup { options, counters, relay, .. } = setup.clone();
+        let watch = WatchService::new(node.clone(), options, bytes, counters);
         let destination = Arc::new(Destination {
             node: node.clone(),
             group: node.group(),
             keyspace: keyspace.clone(),
-            relay: relay.clone(),
+            relay,
         });
 
         Front(Arc::new(Services {
-            kv: KvService { node: access.clone() },
             watch,
-            lease,
-            cluster: ClusterService { node: access.clone(), naming: naming.clone() },
-            maintenance: MaintenanceService { node: access.clone() },
-            auth: AuthService { node: access.clone(), options: options.clone() },
-            lock: LockService { node: access.clone() },
-            election: ElectionService { node: access.clone() },
-            keyspaces: KeyspacesService { node: access.clone(), naming, relay, options },
-            storage: StorageService { node: access.clone() },
-            upgrade: UpgradeService { node: access },
             message_bytes_max: bytes,
             read_rounds: Default::default(),
             keyspace,

@@ -67,8 +67,11 @@ impl Rpc {
     /// - Those that need no authentication.
     /// - LeaseKeepAlive, so that a client does not lose its leases because it reads too much.
     /// - Watch, because that service rate-limits its own events.
+    /// - Those with which an operator finds and limits the client that uses up the rates.
     pub fn is_rate_limited(&self) -> bool {
-        self.access != Access::Open && self.kind != Kind::BidiStream
+        self.access != Access::Open
+            && self.kind != Kind::BidiStream
+            && !self.path.starts_with("/quorate.Clients/")
     }
     /// Returns whether the response depends on the applied state, which is true of all RPCs except
     /// the gRPC health service.
@@ -88,7 +91,7 @@ impl Rpc {
     }
     /// Returns whether the RPC can have changed keys or leases by the time that it has a large response.
     pub(crate) fn writes_keys(&self) -> bool {
-        self.waits_for_turn() || matches!(self.method(), "Put" | "Txn" | "DeleteRange")
+        self.waits_for_turn() || matches!(self.method(), "Put" | "Txn" | "DeleteRange" | "Revert")
     }
     /// Returns whether the RPC reads or changes keys or leases.
     pub(crate) fn uses_keys(&self) -> bool {
@@ -100,6 +103,8 @@ impl Rpc {
         let method = self.method();
         match self.service() {
             "etcdserverpb.Auth" | "etcdserverpb.Cluster" | "quorate.Members" => true,
+            "quorate.Audit" => true,
+            "quorate.Clients" => method == "Limit",
             "etcdserverpb.Maintenance" => matches!(method, "Alarm" | "Downgrade"),
             "quorate.Keyspaces" => {
                 matches!(method, "Create" | "List" | "Change" | "Delete" | "Sites")
@@ -202,7 +207,7 @@ const ROWS: &[Row] = &[
         .json(&["maintenance/downgrade"]),
     unary(Access::Admin, "/etcdserverpb.Auth/AuthEnable").json(&["auth/enable"]),
     unary(Access::Admin, "/etcdserverpb.Auth/AuthDisable").json(&["auth/disable"]),
-    unary(Access::Admin, "/etcdserverpb.Auth/AuthStatus").json(&["auth/status"]),
+    unary(Access::Open, "/etcdserverpb.Auth/AuthStatus").json(&["auth/status"]),
     unary(Access::Open, "/etcdserverpb.Auth/Authenticate").json(&["auth/authenticate"]),
     unary(Access::Admin, "/etcdserverpb.Auth/UserAdd").json(&["auth/user/add"]),
     unary(Access::ByRequest, "/etcdserverpb.Auth/UserGet").json(&["auth/user/get"]),
@@ -254,6 +259,14 @@ const ROWS: &[Row] = &[
     cluster_on_learner(Access::Admin, "/quorate.Storage/Status").json(&["storage/status"]),
     cluster_on_learner(Access::Admin, "/quorate.Storage/Scrub").json(&["storage/scrub"]),
     learner(Access::Open, "/grpc.health.v1.Health/List", Kind::Unary).grpc_only(),
+    unary(Access::Known, "/quorate.Audit/Origins").json(&["audit/origins"]),
+    unary(Access::Known, "/quorate.Audit/RevisionAt").json(&["audit/revision-at"]),
+    unary(Access::Admin, "/quorate.Audit/Events").json(&["audit/events"]),
+    unary(Access::ByRequest, "/quorate.Audit/Revert").json(&["audit/revert"]),
+    learner(Access::Admin, "/quorate.Clients/List", Kind::Unary).json(&["clients/list"]),
+    learner(Access::Admin, "/quorate.Clients/Disconnect", Kind::Unary)
+        .json(&["clients/disconnect"]),
+    unary(Access::Admin, "/quorate.Clients/Limit").json(&["clients/limit"]),
 ];
 
 /// All RPCs.

@@ -1,6 +1,7 @@
 //! The hooks through which the engine's runtime creates and updates the etcd server's state, both
 //! for the whole member and for each keyspace.
 
+use super::clients::ClientRates;
 use super::handle::RequestLimits;
 use super::initial_state::EMPTY;
 use super::keyspace_limits::KeyspaceLimiter;
@@ -67,6 +68,9 @@ impl KvFrontend {
             progress_interval_ms,
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX.into(),
             growths: growth::Growths::default(),
+            connections: Default::default(),
+            wall_offset_ms: AtomicU64::new(0),
+            last_refusal: Default::default(),
             default_permits: Default::default(),
             long_commands: Default::default(),
             sources: Default::default(),
@@ -136,6 +140,9 @@ impl Frontend for KvFrontend {
             shared.frontend.sources.note(group);
         }
 
+        let client_rates = ClientRates::default();
+        client_rates.set(view.audit().client_limits());
+
         let refused = evicted.map_or(0, |stats| stats.refused);
         KeyspaceSlot {
             cluster: keyspace_id(shared.cluster, group),
@@ -146,6 +153,7 @@ impl Frontend for KvFrontend {
             computing: Semaphore::new(computing_in_keyspace_max(shared.io.tasks.cores())),
             limiter: (group != GroupId::ROOT)
                 .then(|| KeyspaceLimiter::new(refused, growth::open(shared, group, view))),
+            client_rates,
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
             auth_changes: AuthChanges::new(view.auth()),
             relayed: Default::default(),
@@ -188,6 +196,7 @@ impl Frontend for KvFrontend {
     fn on_view(slot: &KeyspaceSlot, view: &KeyspaceView) {
         slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
         slot.auth_changes.publish(view.auth());
+        slot.client_rates.set(view.audit().client_limits());
         if let Some(limiter) = &slot.limiter {
             limiter.growth.set_size(view);
         }

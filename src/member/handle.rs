@@ -72,7 +72,7 @@ impl NodeHandle {
     /// Creates a handle to the default keyspace.
     pub(super) fn new(shared: Arc<Shared>) -> NodeHandle {
         let slot = shared.slot(GroupId::ROOT).expect("every member has the root group");
-        NodeHandle { shared, slot, wake_queue: None }
+        NodeHandle { shared, slot, wake_queue: None, client: None }
     }
 
     /// Returns a handle with its own wake-up queue, so that one client thread's requests and watch
@@ -184,6 +184,11 @@ impl NodeHandle {
     /// Returns the member to which this member should forward the group's client requests, if any.
     pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
         self.shared.host_of(group)
+    }
+
+    /// Returns false once the keyspace has been removed from the cluster.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.is_default() || self.cluster_state().catalogue.groups.contains_key(&self.group())
     }
 
     /// Returns whether the group exists, and is neither suspended nor being loaded or deleted.
@@ -361,7 +366,7 @@ impl NodeHandle {
         &self,
         action: impl FnOnce(Token) -> Action,
     ) -> Result<Answer, ApiError> {
-        let _place = self.limiter().map(KeyspaceLimiter::request_permit).transpose()?;
+        let _place = self.limiter().map(|it| it.request_permit(self.client())).transpose()?;
         self.shared.request(self.wake_queue.clone(), action).await
     }
 
@@ -571,7 +576,10 @@ impl NodeHandle {
         if self.shared.is_stopping() {
             return Err(ApiError::Stopped);
         }
-        Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone()))
+        let stream =
+            WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone());
+        stream.set_client(self.client());
+        Ok(stream)
     }
 
     /// Returns the watch statistics of this keyspace on this member.

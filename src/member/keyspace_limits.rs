@@ -6,11 +6,15 @@
 //! that exceeds a rate limit is delayed, or refused if the delay would be long. With auth enabled,
 //! only authenticated requests count towards the rate limits.
 //!
+//! At a limit, those who have used it up wait or are refused. The others get their share of a rate
+//! (`clients::rates`), and a reserve of places in the queues and of watchers and leases.
+//!
 //! Two more limits apply to every named keyspace, whatever its settings. It gets at most a quarter
 //! of each queue that the keyspaces share. And its users, roles and alarms, which the storage quota
 //! does not count, may take at most `META_BYTES_MAX`.
 
 use super::NodeHandle;
+use super::clients::{Client, Holdings, Rates};
 use super::growth::Growth;
 use bytes::BytesMut;
 use quorate_engine::io::{Mono, until};
@@ -27,15 +31,16 @@ use quorate_kv::types::{ApiError, Command};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-/// Burst allowance: unused rate accumulates for at most this long.
-const BURST: Duration = Duration::from_millis(100);
-/// Maximum delay for a rate-limited request. Beyond it, the request is refused. The delay depends
-/// only on the rates, so a slow cluster does not lengthen it.
-const WAIT_MAX: Duration = Duration::from_secs(1);
 const SHARE_DIVISOR: usize = 4;
 const REQUESTS_MAX: usize = PENDING_PROPOSALS_MAX / SHARE_DIVISOR;
+/// Additional places for the clients that have few requests in flight.
+const RESERVED_REQUESTS: usize = REQUESTS_MAX / 4;
+/// Such a client's write of up to this size does not wait behind the large writes of others.
+const SMALL_WRITE_BYTES: u32 = 16 << 10;
+/// For how long a count of each client's watchers or leases is used. A refused client may keep asking.
+const HOLDINGS_AGE_MAX: Duration = Duration::from_secs(1);
 pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
 const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / SHARE_DIVISOR;
 
@@ -59,6 +64,8 @@ pub(super) struct Permits {
     pub compressing_bytes: Arc<Semaphore>,
     /// One long read, for when the member's permits are all taken.
     pub reserved_read: Arc<Semaphore>,
+    /// One listing of the clients at a time, because that involves all members.
+    pub client_lists: Semaphore,
 }
 
 impl Default for Permits {
@@ -68,6 +75,7 @@ impl Default for Permits {
             scanning_writes: Semaphore::new(SCANNING_WRITES_MAX),
             compressing_bytes: Arc::new(Semaphore::new(WRITING_BYTES_MAX)),
             reserved_read: Arc::new(Semaphore::new(1)),
+            client_lists: Semaphore::new(1),
         }
     }
 }
@@ -76,10 +84,14 @@ impl Default for Permits {
 /// member-wide limits.
 #[derive(Debug)]
 pub struct KeyspaceLimiter {
+    limits: Mutex<Limits>,
     rates: Mutex<Rates>,
+    watchers: RecentHoldings,
+    leases: RecentHoldings,
     /// Limits how many of the keyspace's requests may be queued for the member's main event loop
     /// (the core) at once.
     request_permits: Arc<Semaphore>,
+    reserved_permits: Arc<Semaphore>,
     /// Permits for the bytes of writes in flight.
     write_permits: Arc<Semaphore>,
     permits: Permits,
@@ -95,9 +107,13 @@ pub struct KeyspaceLimiter {
 impl KeyspaceLimiter {
     pub(super) fn new(refused: u64, growth: Arc<Growth>) -> KeyspaceLimiter {
         KeyspaceLimiter {
+            limits: Mutex::default(),
             rates: Mutex::default(),
+            watchers: Default::default(),
+            leases: Default::default(),
             clients: Default::default(),
             request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            reserved_permits: Arc::new(Semaphore::new(RESERVED_REQUESTS)),
             write_permits: Arc::new(Semaphore::new(WRITING_BYTES_MAX)),
             permits: Permits::default(),
             read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),
@@ -107,8 +123,14 @@ impl KeyspaceLimiter {
         }
     }
 
-    pub(super) fn request_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let permit = self.request_permits.clone().try_acquire_owned();
+    pub(super) fn request_permit(
+        &self,
+        client: Option<&Arc<Client>>,
+    ) -> Result<OwnedSemaphorePermit, ApiError> {
+        let mut permit = self.request_permits.clone().try_acquire_owned();
+        if permit.is_err() && client.is_some_and(|client| client.is_light()) {
+            permit = self.reserved_permits.clone().try_acquire_owned();
+        }
         permit.map_err(|_| self.refuse(ApiError::TooManyRequests))
     }
 
@@ -118,15 +140,15 @@ impl KeyspaceLimiter {
 
     /// Returns whether neither rate limit (requests or bytes) would delay a new request.
     pub(super) fn has_no_debt(&self, now: Mono) -> bool {
-        let rates = lock(&self.rates);
-        rates.requests.paid_until.max(rates.bytes.paid_until) <= now
+        lock(&self.rates).has_no_debt(now)
     }
 
     /// Sets the limits. A change resets the token buckets.
     pub(super) fn set_limits(&self, limits: &Limits) {
-        let mut rates = lock(&self.rates);
-        if rates.limits != *limits {
-            *rates = Rates { limits: limits.clone(), ..Rates::default() };
+        if std::mem::replace(&mut *lock(&self.limits), limits.clone()) != *limits {
+            let rate = |limit| limits.of(limit).unwrap_or(0);
+            *lock(&self.rates) =
+                Rates::new(rate(Limit::RequestsPerSecond), rate(Limit::BytesPerSecond));
         }
     }
 
@@ -135,56 +157,32 @@ impl KeyspaceLimiter {
         error
     }
 
-    fn is_reached(&self, limit: Limit, count: impl FnOnce() -> u64) -> bool {
-        let most = lock(&self.rates).limits.of(limit);
-        most.is_some_and(|most| count() >= most)
+    /// Returns `None` below `limit`, and otherwise whether the reserve for modest clients has a place left.
+    fn reserve_at(&self, limit: Limit, count: impl FnOnce() -> u64) -> Option<bool> {
+        let most = lock(&self.limits).of(limit)?;
+        Some(count().checked_sub(most)? < most / 4)
     }
 }
 
+/// Who held the watchers or the leases when their limit was last reached.
 #[derive(Debug, Default)]
-struct Rates {
-    limits: Limits,
-    requests: TokenBucket,
-    bytes: TokenBucket,
-}
+struct RecentHoldings(tokio::sync::Mutex<Option<(Mono, Holdings)>>);
 
-impl Rates {
-    /// Charges one request and returns when it may start, or `None` if the wait would exceed
-    /// `WAIT_MAX`.
-    fn request(&mut self, now: Mono) -> Option<Mono> {
-        let at = self.requests.paid_until.max(self.bytes.paid_until);
-        let rate = self.limits.of(Limit::RequestsPerSecond);
-        (at <= now + WAIT_MAX).then(|| self.requests.take(now, 1, rate).max(at))
-    }
+impl RecentHoldings {
+    /// Returns whether the handle's client is modest. `count` is awaited if the holdings are outdated.
+    async fn is_modest(
+        &self,
+        node: &NodeHandle,
+        count: impl Future<Output = Result<Holdings, ApiError>>,
+    ) -> Result<bool, ApiError> {
+        let Some(client) = node.client() else { return Ok(false) };
 
-    /// Charges the bytes of a write and returns when it may start, or `None` if the wait would
-    /// exceed `WAIT_MAX`.
-    fn write(&mut self, now: Mono, bytes: u64) -> Option<Mono> {
-        (self.bytes.paid_until <= now + WAIT_MAX).then(|| self.bytes(now, bytes))
-    }
-
-    fn bytes(&mut self, now: Mono, bytes: u64) -> Mono {
-        self.bytes.take(now, bytes, self.limits.of(Limit::BytesPerSecond))
-    }
-}
-
-/// A token bucket whose balance may become negative. Instead of a token count, it stores the time
-/// at which the balance is back to zero.
-#[derive(Debug, Default)]
-struct TokenBucket {
-    paid_until: Mono,
-}
-
-impl TokenBucket {
-    /// Takes `amount` tokens, and returns the time at which the caller may proceed. That time
-    /// depends only on the tokens that earlier callers took, so a large `amount` delays later
-    /// callers but not this one.
-    fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
-        let Some(per_second) = per_second else { return now };
-        let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
-        self.paid_until =
-            Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
-        Mono(from)
+        let mut known = self.0.lock().await;
+        if known.as_ref().is_none_or(|(at, _)| node.now().since(*at) >= HOLDINGS_AGE_MAX) {
+            let holdings = count.await?;
+            *known = Some((node.now(), holdings));
+        }
+        Ok(known.as_ref().is_some_and(|(_, holdings)| holdings.is_modest(&client.author)))
     }
 }
 
@@ -193,24 +191,50 @@ impl NodeHandle {
         self.limiter().map_or(&self.shared.frontend.default_permits, |limiter| &limiter.permits)
     }
 
-    /// Waits until the keyspace's rates allow one more request.
+    /// Waits until the client's own limits and the keyspace's rates allow one more request.
     pub async fn pace_request(&self) -> Result<(), ApiError> {
-        let Some(limiter) = self.limiter() else { return Ok(()) };
-        let now = self.now();
-        let at = lock(&limiter.rates).request(now);
-        let at = at.ok_or_else(|| limiter.refuse(ApiError::TooManyRequests))?;
-        if at > now {
+        let client = self.client().map(Arc::as_ref);
+        let own =
+            self.slot.frontend.client_rates.charge(client, |it| it.request(self.now(), client));
+        let own = own.map_err(|()| ApiError::TooManyRequests)?;
+
+        let shared = self.limiter().map(|limiter| {
+            let at = lock(&limiter.rates).request(self.now(), client);
+            at.ok_or_else(|| limiter.refuse(ApiError::TooManyRequests))
+        });
+        if let Some(at) = own.max(shared.transpose()?).filter(|at| *at > self.now()) {
             self.sleep_until(at).await;
         }
         Ok(())
     }
 
-    /// Charges `bytes` to the keyspace's byte rate limit. Returns the time until which the caller
-    /// must wait, or `None` if it need not wait.
-    pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
-        let limiter = self.limiter()?;
-        let now = self.now();
-        Some(lock(&limiter.rates).bytes(now, bytes)).filter(|at| *at > now)
+    /// Charges `bytes` for `client` to its own limits and the keyspace's byte rate. Returns the time until
+    /// which the caller must wait, or `None` if it need not wait.
+    pub fn pace_bytes(&self, client: Option<&Arc<Client>>, bytes: u64) -> Option<Mono> {
+        let own = self.charge_own_limits(client, bytes);
+        let client = client.map(Arc::as_ref);
+        let shared = self.limiter().map(|it| lock(&it.rates).bytes(self.now(), client, bytes));
+        own.max(shared).filter(|at| *at > self.now())
+    }
+
+    /// Like `pace_bytes`, but only for the limits that an operator has set for `client`.
+    pub(crate) fn charge_own_limits(
+        &self,
+        client: Option<&Arc<Client>>,
+        bytes: u64,
+    ) -> Option<Mono> {
+        let client = client.map(Arc::as_ref);
+        let rates = &self.slot.frontend.client_rates;
+        rates.charge(client, |it| Some(it.bytes(self.now(), client, bytes))).ok()?
+    }
+
+    fn is_light_client(&self) -> bool {
+        self.client().is_some_and(|client| client.is_light())
+    }
+
+    /// Waits until no other request lists the keyspace's clients.
+    pub(crate) async fn client_list_turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.permits().client_lists.acquire().await.ok()
     }
 
     /// Applies the keyspace's limits to `command`. Hold the permits until the command is done.
@@ -224,13 +248,20 @@ impl NodeHandle {
         }
         if let Some(limiter) = self.limiter() {
             let writing = Box::pin(self.admit_command(limiter, command)).await?;
-            return Ok(Some([writing, limiter.request_permit()?]));
+            return Ok(Some([writing, limiter.request_permit(self.client())?]));
         }
-        // The default keyspace leaves one share of the queue to the named ones.
-        let is_full =
-            self.shared.waiters.waiting() >= (PENDING_PROPOSALS_MAX - REQUESTS_MAX) as u64;
-        if is_full && !self.cluster_state().catalogue.groups.is_empty() {
-            return Err(ApiError::TooManyRequests);
+
+        // The default keyspace leaves one share of the queue to the named ones, and a reserve to its own
+        // light clients.
+        let waiting = self.shared.waiters.waiting() as usize;
+        if waiting >= PENDING_PROPOSALS_MAX - REQUESTS_MAX {
+            let places = match self.cluster_state().catalogue.groups.is_empty() {
+                true => PENDING_PROPOSALS_MAX - RESERVED_REQUESTS,
+                false => PENDING_PROPOSALS_MAX - REQUESTS_MAX,
+            };
+            if waiting >= places + usize::from(self.is_light_client()) * RESERVED_REQUESTS {
+                return Err(ApiError::TooManyRequests);
+            }
         }
         Ok(None)
     }
@@ -253,12 +284,14 @@ impl NodeHandle {
         command: &Command,
     ) -> Result<OwnedSemaphorePermit, ApiError> {
         if let Command::LeaseGrant { .. } = command
-            && limiter.is_reached(Limit::Leases, || self.view().lease_count())
+            && let Some(has_reserve) =
+                limiter.reserve_at(Limit::Leases, || self.view().lease_count())
+            && !(has_reserve && limiter.leases.is_modest(self, self.lease_holdings()).await?)
         {
             return Err(limiter.refuse(ApiError::TooManyLeases));
         }
 
-        let limits = lock(&limiter.rates).limits.clone();
+        let limits = lock(&limiter.limits).clone();
         if let Some(keys_max) = limits.of(Limit::Keys) {
             let view = self.view();
             let state = view.clone();
@@ -284,7 +317,9 @@ impl NodeHandle {
 
         let too_many = || limiter.refuse(ApiError::TooManyRequests);
         if cost > 0 {
-            let at = lock(&limiter.rates).write(now, cost).ok_or_else(too_many)?;
+            let at = lock(&limiter.rates)
+                .write(now, self.client().map(Arc::as_ref), cost)
+                .ok_or_else(too_many)?;
             if at > now {
                 self.sleep_until(at).await;
             }
@@ -298,6 +333,8 @@ impl NodeHandle {
         let permit = match limiter.write_permits.clone().try_acquire_many_owned(bytes) {
             Ok(permit) => permit,
             Err(_) => {
+                let is_exempt = bytes <= SMALL_WRITE_BYTES && self.is_light_client();
+                let bytes = if is_exempt { 0 } else { bytes };
                 let permit = limiter.write_permits.clone().acquire_many_owned(bytes);
                 self.wait_behind_writes(permit).await.ok_or_else(too_many)?
             }
@@ -320,10 +357,34 @@ impl NodeHandle {
     }
 
     /// Fails if the keyspace has reached its watcher limit on this member.
-    pub fn check_watchers(&self) -> Result<(), ApiError> {
-        let watchers = || lock(&self.slot.frontend.watches).limited_watcher_count() as u64;
-        let full = self.limiter().filter(|limiter| limiter.is_reached(Limit::Watchers, watchers));
-        full.map_or(Ok(()), |limiter| Err(limiter.refuse(ApiError::TooManyWatchers)))
+    pub async fn check_watchers(&self) -> Result<(), ApiError> {
+        let Some(limiter) = self.limiter() else { return Ok(()) };
+        let watches = || lock(&self.slot.frontend.watches);
+        let count = || watches().limited_watcher_count() as u64;
+        let Some(has_reserve) = limiter.reserve_at(Limit::Watchers, count) else { return Ok(()) };
+
+        let holdings = async {
+            let mut holdings = Holdings::default();
+            for (client, count) in watches().watchers_by_client() {
+                holdings.add(&client.author, count);
+            }
+            Ok(holdings)
+        };
+        if has_reserve && limiter.watchers.is_modest(self, holdings).await? {
+            return Ok(());
+        }
+        Err(limiter.refuse(ApiError::TooManyWatchers))
+    }
+
+    /// Counts the keyspace's leases by the client that they were granted to.
+    pub(crate) async fn lease_holdings(&self) -> Result<Holdings, ApiError> {
+        let (authors, _permit) = self.leases_of(self.view(), |lease| lease.author.clone()).await?;
+
+        let mut holdings = Holdings::default();
+        for same in authors.chunk_by(|a, b| a == b) {
+            holdings.add(&same[0], same.len() as u64);
+        }
+        Ok(holdings)
     }
 }
 
@@ -346,34 +407,6 @@ fn adds_meta(command: &Command) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn ms(ms: u64) -> Mono {
-        Mono(ms * 1_000_000)
-    }
-
-    fn rates(limit: Limit, most: u64) -> Rates {
-        let mut rates = Rates::default();
-        rates.limits.set(limit, most);
-        rates
-    }
-
-    #[test]
-    fn requests_pass_then_wait_then_are_refused_and_a_refusal_costs_nothing() {
-        let mut rates = rates(Limit::RequestsPerSecond, 100);
-        let let_in: Vec<Mono> = (0..1_000).filter_map(|_| rates.request(ms(5_000))).collect();
-        assert_eq!(let_in, (0..=110).map(|n| ms(4_900 + 10 * n)).collect::<Vec<_>>());
-        assert_eq!(rates.request(ms(5_010)), Some(ms(6_010)));
-        assert_eq!(rates.request(ms(60_000)), Some(ms(59_900)), "little is saved up");
-    }
-
-    #[test]
-    fn a_large_answer_leaves_at_once_and_is_paid_by_what_follows() {
-        let mut rates = rates(Limit::BytesPerSecond, 1_000);
-        assert_eq!(rates.bytes(ms(5_000), 3_100), ms(4_900));
-        assert_eq!((rates.request(ms(6_999)), rates.write(ms(6_999), 1)), (None, None));
-        assert_eq!(rates.request(ms(7_000)), Some(ms(8_000)));
-        assert_eq!(rates.bytes(ms(7_000), u64::MAX), ms(8_000));
-    }
 
     #[test]
     fn a_keyspace_gets_a_quarter_of_the_writes_and_long_reads() {

@@ -8,6 +8,8 @@
 //! a backup.
 
 mod administration;
+mod audit;
+pub mod clients;
 mod failover;
 pub(crate) mod following;
 mod frontend;
@@ -54,6 +56,7 @@ use long_reads::LongReadQueue;
 use quorate_engine::runtime::wake_queue::WakeQueue;
 use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::mvcc::Keyspace;
+use quorate_kv::types::audit::{AdminChange, Author};
 use quorate_kv::types::{ClusterId, GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -69,6 +72,8 @@ pub struct NodeHandle {
     slot: Arc<GroupSlot>,
     /// The wake-up queue of the thread that uses this handle, if the thread has one.
     wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
+    /// The client whose request uses this handle, if any.
+    client: Option<Arc<clients::Client>>,
 }
 
 /// The state that a member's tasks share with its clients.
@@ -86,6 +91,11 @@ pub struct KvFrontend {
     pub progress_interval_ms: u64,
     watch_bytes_max: AtomicUsize,
     growths: growth::Growths,
+    connections: clients::Connections,
+    /// What the core was last told by `KvAction::SetWallOffset`.
+    wall_offset_ms: AtomicU64,
+    /// The last change of the cluster that was refused, and who has asked for it.
+    last_refusal: Mutex<Option<(Author, AdminChange)>>,
     default_permits: keyspace_limits::Permits,
     long_commands: long_commands::LongCommands,
     sources: sources::Sources,
@@ -127,6 +137,7 @@ pub struct KeyspaceSlot {
     /// keyspace. The member-wide limit `KvFrontend::computing` applies too.
     pub computing: Semaphore,
     pub limiter: Option<KeyspaceLimiter>,
+    client_rates: clients::ClientRates,
     /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
     auth_changes: logins::AuthChanges,

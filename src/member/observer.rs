@@ -9,6 +9,7 @@ use quorate_engine::runtime::Observation;
 use quorate_engine::runtime::shared::lock;
 use quorate_kv::mvcc::Keyspace;
 use quorate_kv::types::NodeId;
+use quorate_raft::Note;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 /// Logs and counts one observation.
@@ -18,7 +19,10 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
     match observation {
         Observation::Event(event) => report_event(shared, event),
         Observation::ClusterChanged(root) => logger.follow(root.clone()),
-        Observation::Ticked(awake) => metrics.awake_groups.store(awake as u64, Ordering::Relaxed),
+        Observation::Ticked(awake) => {
+            metrics.awake_groups.store(awake as u64, Ordering::Relaxed);
+            super::audit::follow_wall_clock(shared);
+        }
         Observation::HeartbeatLate(interval, since) => {
             count(&metrics.late_heartbeats);
             logger.heartbeat_late(interval, since);
@@ -34,6 +38,9 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
         }
         Observation::Applied(batch, took) => {
             metrics.count_batch(batch, took);
+            for (author, change) in &batch.changes.audited {
+                logger.admin_change(batch.group, author, change);
+            }
 
             let expired = batch.changes.leases_expired;
             if expired > 0 && shared.leader(batch.group) == Some(shared.node) {
@@ -81,6 +88,11 @@ fn report_event(shared: &Shared, event: Event) {
             is_deleted.then(|| shared.io.clock.now());
     }
 
+    if let Event::Raft(group, Note::ToldToLead { .. } | Note::NewerTerm { is_transfer: true, .. }) =
+        event
+    {
+        lock(&shared.frontend.metrics.recent).transfer_seen(shared.io.clock.now(), group);
+    }
     if let Event::LeaderChanged { group, term, leader, .. } = event
         && !leader.is_none()
     {

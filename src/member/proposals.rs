@@ -3,7 +3,6 @@
 use super::NodeHandle;
 use quorate_engine::core::action::Token;
 use quorate_engine::io::until;
-use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::RequestId;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::mvcc::{Codec, Compressor};
@@ -31,8 +30,9 @@ impl NodeHandle {
 
         let group = self.slot.group;
         let origin = self.shared.origin.load(Ordering::Relaxed);
-        let mut request = Request { caller, command };
-        self.compress(&mut request).await?;
+        let version = self.cluster_version();
+        let mut request = Request { caller, origin: self.origin_of(&command, version), command };
+        self.compress(&mut request, version).await?;
 
         let action = move |Token(seq)| request.into_action(group, RequestId { origin, seq });
         let answer = match permits {
@@ -51,8 +51,11 @@ impl NodeHandle {
     }
 
     /// Compresses the values of a write, so that no replica has to.
-    async fn compress(&self, request: &mut Request) -> Result<(), ApiError> {
-        let version = lock(&self.shared.root).version;
+    async fn compress(
+        &self,
+        request: &mut Request,
+        version: ClusterVersion,
+    ) -> Result<(), ApiError> {
         if version < ClusterVersion::V5 {
             return Ok(());
         }
@@ -104,7 +107,8 @@ impl NodeHandle {
         let group = self.slot.group;
         // Drop the reply channel's receiver (`_`), so that the response is discarded.
         let (token, _) = self.shared.waiters.register(None);
-        let action = Action::Propose { group, token, command: Request { caller, command } };
+        let origin = self.origin_of(&command, self.cluster_version());
+        let action = Action::Propose { group, token, command: Request { caller, origin, command } };
         if self.shared.core.try_send(action, PENDING_PROPOSALS_MAX).is_err() {
             self.shared.waiters.remove(token);
         }

@@ -5,6 +5,7 @@
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
 //! bounded buffer.
 
+use super::clients::Client;
 use super::long_reads::slice_steps;
 use super::stored_events::StoredEvents;
 use super::{GroupSlot, NodeHandle, Shared};
@@ -44,6 +45,7 @@ pub struct WatchRegistry {
     /// Administrative streams, which do not count towards the keyspace's watcher limit. Each has a
     /// single watcher.
     exempt: BTreeSet<StreamId>,
+    clients: BTreeMap<StreamId, Arc<Client>>,
 }
 
 impl WatchRegistry {
@@ -54,6 +56,7 @@ impl WatchRegistry {
             wakers: BTreeMap::new(),
             catch_up_records: CATCH_UP_RECORDS,
             exempt: BTreeSet::new(),
+            clients: BTreeMap::new(),
         }
     }
     /// Limits the buffers of all streams together.
@@ -91,6 +94,11 @@ impl WatchRegistry {
     pub(super) fn limited_watcher_count(&self) -> usize {
         self.watcher_count().saturating_sub(self.exempt.len())
     }
+    /// Returns the client of each stream, and the number of its watchers.
+    pub(super) fn watchers_by_client(&self) -> Vec<(Arc<Client>, u64)> {
+        let count = |id| self.hub.watchers_of(id) as u64;
+        self.clients.iter().map(|(id, client)| (client.clone(), count(*id))).collect()
+    }
     pub(super) fn count_sent(&mut self, events: u64) {
         self.hub.count_sent(events);
     }
@@ -122,6 +130,7 @@ impl WatchRegistry {
     pub fn close(&mut self, id: StreamId) -> bool {
         self.wakers.remove(&id);
         self.exempt.remove(&id);
+        self.clients.remove(&id);
         self.hub.close_stream(id, buggify::limit("watch-close", CLOSE_WATCHERS, 1))
     }
     /// Creates a watcher on the stream.
@@ -232,7 +241,8 @@ fn catch_up(shared: &Arc<Shared>, slot: &Arc<GroupSlot>) {
         return;
     }
 
-    let node = NodeHandle { shared: shared.clone(), slot: slot.clone(), wake_queue: None };
+    let node =
+        NodeHandle { shared: shared.clone(), slot: slot.clone(), wake_queue: None, client: None };
     let mut unfinished = None;
     let job = move || {
         let Some(mut pass) = unfinished.take().or_else(|| begin_pass(&node.slot)) else {
@@ -293,6 +303,13 @@ impl WatchStream {
         WatchStream { shared, slot, id, waker, is_full: AtomicBool::new(false) }
     }
 
+    /// Says whose watchers these are.
+    pub(crate) fn set_client(&self, client: Option<&Arc<Client>>) {
+        if let Some(client) = client {
+            lock(&self.slot.frontend.watches).clients.insert(self.id, client.clone());
+        }
+    }
+
     fn with_hub<T>(&self, act: impl FnOnce(&mut WatchRegistry) -> T) -> T {
         let mut hub = lock(&self.slot.frontend.watches);
         let result = act(&mut hub);
@@ -351,6 +368,7 @@ impl WatchStream {
             shared: self.shared.clone(),
             slot: self.slot.clone(),
             wake_queue: None,
+            client: None,
         };
         loop {
             let (messages, is_at_large) = self.with_hub(|hub| {
@@ -479,5 +497,13 @@ pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
                 catch_up(&shared, &slot);
             }
         }
+    }
+}
+
+impl NodeHandle {
+    /// Returns the clients of all watch streams on this member, and the number of each stream's watchers.
+    pub(crate) fn all_watchers_by_client(&self) -> Vec<(Arc<Client>, u64)> {
+        let slots = Vec::from_iter(lock(&self.shared.frontend.watched).values().cloned());
+        slots.iter().flat_map(|slot| lock(&slot.frontend.watches).watchers_by_client()).collect()
     }
 }

@@ -377,6 +377,7 @@ impl Driver<'_> {
         let compacted = node.view().compact_revision();
         let known = Known {
             details: true,
+            event: None,
             applied_index: 0,
             compact_revision: compacted,
             users_version: before.users_version.unwrap_or(0),

@@ -4,6 +4,10 @@
 //! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
 //! messages are rate-limited (`LogThrottle`).
 
+mod changes;
+
+use bytes::Bytes;
+use changes::Who;
 use quorate_engine::apply::reports::Compacted;
 use quorate_engine::apply::reports::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;
@@ -17,7 +21,8 @@ use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::health::Resource;
 use quorate_kv::codec::command::decode_proposal;
 use quorate_kv::compactor::Progress;
-use quorate_kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
+use quorate_kv::types::audit::Author;
+use quorate_kv::types::{ClusterId, EntryKind, GroupId, KeyRange, Member, NodeId, summary};
 use quorate_raft::Note;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::Sizes;
@@ -452,9 +457,14 @@ impl EventLogger {
             let largest = proposals.max_by_key(|data| data.len());
             let counts = job.entries.iter().map(|entry| command_batch::count(&entry.data));
             let proposal = largest.as_ref().and_then(|data| decode_proposal(data).ok());
+            let origin = proposal.as_ref().and_then(|proposal| proposal.origin.as_ref());
+            let who = Who::of(origin.map(|origin| &origin.author));
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.expected.apply,
+                keyspace = self.keyspace(job.group),
+                user = who.user,
+                remote = who.remote,
                 prefix = "",
                 request = proposal.map(|proposal| summary::command(&proposal.command)),
                 "request-size" = largest.map(|data| data.len()),
@@ -473,13 +483,23 @@ impl EventLogger {
 
     /// Logs a warning if a read was slow. `request` describes the read, and is called only if the
     /// warning is logged.
-    pub fn read(&self, prefix: &'static str, took: Duration, request: impl FnOnce() -> String) {
+    pub fn read(
+        &self,
+        (group, author): (GroupId, Option<&Author>),
+        prefix: &'static str,
+        took: Duration,
+        request: impl FnOnce() -> String,
+    ) {
         if took > self.expected.apply
             && let Some(LogPermit { left_out }) = self.slow_reads.record(self.clock.now())
         {
+            let who = Who::of(author);
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.expected.apply,
+                keyspace = self.keyspace(group),
+                user = who.user,
+                remote = who.remote,
                 prefix,
                 request = request(),
                 "left-out" = left_out,
@@ -490,14 +510,25 @@ impl EventLogger {
 
     /// Logs a warning if a unary request was slow. `took` is the client's latency without the
     /// network round trip.
-    pub fn request(&self, path: &'static str, took: Duration) {
+    pub fn request(
+        &self,
+        (group, author): (GroupId, Option<&Author>),
+        path: &'static str,
+        took: Duration,
+        key: Option<&Bytes>,
+    ) {
         if took > self.expected.request
             && let Some(LogPermit { left_out }) = self.slow_requests.record(self.clock.now())
         {
+            let who = Who::of(author);
             tracing::warn!(
                 "time spent" = ?took,
                 "expected-duration" = ?self.expected.request,
+                keyspace = self.keyspace(group),
+                user = who.user,
+                remote = who.remote,
                 "response type" = path,
+                "request content" = key.map(|key| summary::range(&KeyRange::single(key.clone()))),
                 "left-out" = left_out,
                 "request stats"
             );

@@ -36,6 +36,8 @@ fn assert_current(path: &str, generated: &str) {
 /// read their labels from `/metrics`.
 const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("etcd_debugging_server_alarms", &["alarm_type", "server_id"]),
+    ("quorate_certificate_expiring", &["certificate", "keyspace"]),
+    ("quorate_certificate_expiry_timestamp_seconds", &["certificate", "keyspace"]),
     ("quorate_keyspace_unhealthy", &["keyspace", "state"]),
     ("quorate_long_command_seconds", &["command", "keyspace"]),
     ("quorate_migration_failing", &["keyspace"]),
@@ -198,7 +200,7 @@ fn rpc_item(service: &str, name: &str, comment: &str) -> String {
 fn the_keyspace_api_reference_is_current() {
     let (mut page, mut rpc_count) = (String::new(), 0);
 
-    for file in ["keyspaces", "members", "upgrade", "migration", "storage"] {
+    for file in ["keyspaces", "members", "upgrade", "migration", "storage", "audit", "clients"] {
         let source = read(&format!("proto/{file}.proto"));
         let mut service = "";
         for (line, comment) in commented_lines(&source) {

@@ -110,6 +110,15 @@ async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static
     };
     let txn = nest(Op::RequestTxn(nest(Op::RequestPut(put()))));
     record("/etcdserverpb.KV/Txn", kv.txn(with_token(txn, token)).await.map(drop));
+    let state = Some(quorate::api::proto::quorate::PastState { revision: 1, ..Default::default() });
+    let revert = quorate::api::proto::quorate::RevertRequest {
+        key: key(),
+        before: state.clone(),
+        after: state,
+        ..Default::default()
+    };
+    let mut audit = quorate::api::proto::quorate::audit_client::AuditClient::new(channel.clone());
+    record("/quorate.Audit/Revert", audit.revert(with_token(revert, token)).await.map(drop));
     let mut lease = LeaseClient::new(channel.clone());
     let keep = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: 99 }]);
     let kept = async || -> Result<(), Status> {

@@ -21,7 +21,8 @@ fn history_and_du_report_in_the_requested_format() {
     let values: Vec<_> = history.lines().filter_map(|line| line.split('"').nth(1)).collect();
     assert_eq!(values, ["kept", "new"], "{history}");
     let du: serde_json::Value = ok(member, &["du", "-w", "json"]).parse().expect("JSON");
-    assert_eq!((&du["bytes"], &du["prefixes"][0]["prefix"]), (&10.into(), &"b".into()));
+    assert_eq!((&du["bytes"], &du["prefixes"][0]["prefix"]), (&10.into(), &"a".into()));
+    assert_eq!(du["history_bytes"], 5);
     assert_eq!(ctl(member, &["history", "a", "-w", "protobuf"]).code, 4);
 }
 

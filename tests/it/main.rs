@@ -41,6 +41,7 @@ mod habits;
 mod http;
 mod http_client;
 mod incident_log;
+mod incidents;
 mod inputs;
 mod install;
 mod ipv6_zones;

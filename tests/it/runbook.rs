@@ -277,7 +277,11 @@ fn follow_runbook(name: &str, with_certificates: bool) {
         command.env("ETCDCTL_API", "3").args(["snapshot", "status", "--write-out=table"]);
         let result = ran(command.arg(file).output());
         assert_eq!(result.code, 0, "{result:?}");
-        without_borders(&result.stdout)
+
+        // etcdctl 3.4 and 3.5 count rows instead of keys.
+        let mut words = without_borders(&result.stdout);
+        words.remove(words.len() - 3);
+        words
     };
     assert_eq!(status(Tool::Ours, &by_ours), status(Tool::Etcdctl, &by_stock));
     for name in ["etcdctl", "etcdutl"] {

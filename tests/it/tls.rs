@@ -164,7 +164,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
 }
 
 #[tokio::test]
-async fn a_certificate_names_its_user_to_grpc_alone() {
+async fn a_certificate_names_its_user_to_grpc_and_json() {
     let it = secured("tls-user");
     let web = HttpClient::new(&it.member.client());
     for (path, body) in [
@@ -184,7 +184,7 @@ async fn a_certificate_names_its_user_to_grpc_alone() {
     stream.write_all(json.as_bytes()).expect("sent");
     let mut answer = [0; 12];
     stream.read_exact(&mut answer).expect("answered");
-    assert_eq!(&answer, b"HTTP/1.1 400");
+    assert_eq!(&answer, b"HTTP/1.1 200");
 }
 
 /// A cluster whose members authenticate each other with peer certificates keeps serving while those

@@ -102,10 +102,11 @@ fn top_diagnose_and_history_print_json() {
     let kept = json!({"key": "YQ==", "create_revision": 2, "mod_revision": 3, "version": 2, "value": "a2VwdA=="});
     let deleted = json!({"key": "YQ==", "mod_revision": 5});
     let events = json!([{"type": "PUT", "kv": kept}, {"type": "DELETE", "kv": deleted}]);
-    assert_eq!(
-        parse(&run(member, "history a -w json")),
-        json!({"key": "YQ==", "compact_revision": 4, "events": events})
-    );
+    let mut history = parse(&run(member, "history a -w json"));
+    for event in history["events"].as_array_mut().unwrap() {
+        assert!(event.as_object_mut().unwrap().remove("origin").is_some());
+    }
+    assert_eq!(history, json!({"key": "YQ==", "compact_revision": 4, "events": events}));
 
     let top = &parse(&run(member, "top --once --interval=10ms -w json"))["members"][0];
     assert_eq!([&top["name"], &top["role"]], ["m1", "leader"]);

@@ -7,6 +7,7 @@ use clap::Command;
 pub const CTL: &str = "\
 get config/ --prefix --keys-only
 get greeting --rev=7
+get greeting --at=15m
 get /registry/pods/default/web --as yaml
 put greeting hello
 put config/app < app.json
@@ -25,7 +26,7 @@ member add m4 --learner --peer-urls=https://10.0.0.4:2380
 member promote 8e9e05c52164694d
 member replace m3 --peer-urls=https://10.0.0.3:2380
 member update 8e9e05c52164694d --peer-urls=https://10.0.0.5:2380
-member remove 8e9e05c52164694d
+member remove m3
 move-leader 8e9e05c52164694d
 endpoint health --cluster
 endpoint status --cluster -w table
@@ -97,6 +98,18 @@ migrate stop
 migrate finish
 du /registry/ --depth=1
 history config/app --full
+history config/ --prefix --since=1h
+history config/ --prefix --from-backup=/mnt/backups
+revert config/ --to=2026-12-17T21:24:40Z
+revert --undo=1234 --yes
+revert config/ --to=2h --from-backup=/mnt/backups
+audit --since=1h
+audit --all-keyspaces --follow --cursor=audit.cursor
+client list --top=10
+client list --sum --sort=watches
+client disconnect user app
+client limit address 10.0.0.7 --requests-per-second=100
+client limit address 10.0.0.7 --remove
 completion bash > quoratectl.bash";
 
 pub const UTL: &str = "\

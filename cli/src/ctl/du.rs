@@ -1,11 +1,15 @@
 //! The `du` command, which shows the space used by each key prefix.
 
-use super::kv::Pages;
+use super::changes::{Changes, Step, revision_of};
+use super::kv::{self, Pages};
 use super::output::Format;
 use super::{ByteArg, CommandResult, Ctl};
 use crate::common::format::{human_size, table};
 use crate::common::go_quote;
+use crate::common::progress::Progress;
 use clap::Args;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::mvccpb::KeyValue;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -33,6 +37,18 @@ pub struct Du {
 struct Used {
     keys: u64,
     bytes: u64,
+    /// The size of the old versions, which a compaction removes.
+    history_bytes: u64,
+}
+
+impl Used {
+    fn all_bytes(&self) -> u64 {
+        self.bytes + self.history_bytes
+    }
+}
+
+fn size(kv: &KeyValue) -> u64 {
+    (kv.key.len() + kv.value.len()) as u64
 }
 
 impl Du {
@@ -43,9 +59,10 @@ impl Du {
             for kv in &page.kvs {
                 let used = by_name.entry(self.name(&kv.key).to_vec()).or_default();
                 used.keys += 1;
-                used.bytes += (kv.key.len() + kv.value.len()) as u64;
+                used.bytes += size(kv);
             }
         }
+        self.add_history(ctl, pages.revision, &mut by_name).await?;
 
         let is_json = ctl.format == Format::Json;
         let text = |name: &[u8]| {
@@ -59,12 +76,13 @@ impl Du {
         };
         let mut all: Vec<(String, Used)> =
             by_name.into_iter().map(|(name, used)| (text(&name), used)).collect();
-        all.sort_by_key(|(_, used)| std::cmp::Reverse(used.bytes));
+        all.sort_by_key(|(_, used)| std::cmp::Reverse(used.all_bytes()));
 
         // The total includes the prefixes that are not shown.
         let total = all.iter().fold(Used::default(), |sum, (_, used)| Used {
             keys: sum.keys + used.keys,
             bytes: sum.bytes + used.bytes,
+            history_bytes: sum.history_bytes + used.history_bytes,
         });
         let others = all.len().saturating_sub(self.top);
         all.truncate(self.top);
@@ -72,12 +90,13 @@ impl Du {
         if is_json {
             let prefixes: Vec<_> = all
                 .iter()
-                .map(|(name, it)| json!({"prefix": name, "keys": it.keys, "bytes": it.bytes}))
+                .map(|(name, it)| json!({"prefix": name, "keys": it.keys, "bytes": it.bytes, "history_bytes": it.history_bytes}))
                 .collect();
             let report = json!({
                 "revision": pages.revision,
                 "keys": total.keys,
                 "bytes": total.bytes,
+                "history_bytes": total.history_bytes,
                 "prefixes": prefixes,
             });
             say!("{report}");
@@ -86,17 +105,58 @@ impl Du {
 
         all.push((format!("total at revision {}", pages.revision), total));
         let row = |(name, used): &(String, Used)| {
-            let share = used.bytes * 100 / total.bytes.max(1);
+            let share = used.all_bytes() * 100 / total.all_bytes().max(1);
             let keys = used.keys.to_string();
-            vec![name.clone(), keys, human_size(used.bytes, 0), format!("{share}%")]
+            let [size, history] =
+                [used.bytes, used.history_bytes].map(|bytes| human_size(bytes, 0));
+            vec![name.clone(), keys, size, history, format!("{share}%")]
         };
         let rows: Vec<Vec<String>> = all.iter().map(row).collect();
-        super::say_lines(table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end())?;
+        super::say_lines(table(&["PREFIX", "KEYS", "SIZE", "HISTORY", "SHARE"], &rows).trim_end())?;
 
         if others > 0 {
             say!("{others} more prefixes are not shown; raise --top to see them");
         }
         Ok(())
+    }
+
+    /// Counts the versions that were replaced or deleted up to the revision `last`.
+    async fn add_history(
+        &self,
+        ctl: &Ctl,
+        last: i64,
+        by_name: &mut BTreeMap<Vec<u8>, Used>,
+    ) -> CommandResult {
+        let (key, range_end) = kv::range(std::slice::from_ref(&self.prefix), true, false)?;
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: 1,
+            prev_kv: true,
+            ..Default::default()
+        };
+        let mut changes = Changes::open(ctl, create).await?;
+
+        let mut progress = Progress::of_bytes("du", 0);
+        loop {
+            let events = match changes.next().await? {
+                Step::Events(events) => events,
+                Step::Compacted(revision) if revision < last => continue,
+                Step::Compacted(_) | Step::Current(_) => return Ok(()),
+            };
+
+            for event in &events {
+                if revision_of(event) > last {
+                    return Ok(());
+                }
+                let Some(old) = &event.prev_kv else { continue };
+                by_name.entry(self.name(&old.key).to_vec()).or_default().history_bytes += size(old);
+                progress.add(size(old));
+            }
+            if events.last().map(revision_of) == Some(last) {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns the key prefix under which `key` is counted. It consists of the PREFIX argument and

@@ -1,6 +1,5 @@
 //! The `endpoint` commands, which report each member's health, status or hash.
 
-use super::connection::Connection;
 use super::output::{Printable as _, Renderings, Table, json_text, list, object};
 use super::{ClientChannel, CommandResult, Ctl, Failure};
 use crate::common::format::human_bytes;
@@ -66,10 +65,8 @@ struct Health {
     error: String,
 }
 
-/// Returns why the member at `endpoint` is unhealthy, if it is.
-async fn check_health(connection: &Connection, endpoint: &str) -> Result<(), String> {
-    let member = connection.channel(endpoint).await?;
-
+/// Returns why the member is unhealthy, if it is.
+async fn check_health(member: ClientChannel) -> Result<(), String> {
     // The key need not exist. The linearizable read only proves that a quorum responds.
     let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
     if let Err(status) = KvClient::new(member.clone()).range(request).await
@@ -94,8 +91,14 @@ async fn health(ctl: &Ctl, endpoints: Vec<String>) -> CommandResult {
     for (at, endpoint) in endpoints.into_iter().enumerate() {
         let connection = ctl.connection.clone();
         checks.spawn(async move {
-            let begun = Instant::now();
-            let error = check_health(&connection, &endpoint).await.err().unwrap_or_default();
+            let mut begun = Instant::now();
+            let check = async {
+                // Hashing the password takes far longer than the check, and says nothing about the member.
+                let member = connection.channel(&endpoint).await?;
+                begun = Instant::now();
+                check_health(member).await
+            };
+            let error = check.await.err().unwrap_or_default();
             (at, Health { took: format!("{:?}", begun.elapsed()), endpoint, error })
         });
     }

@@ -1,6 +1,8 @@
 //! The `get`, `put`, `del` and `compaction` commands.
 
+use super::calls::{ATTEMPTS_MAX, Calls, has_stale_token};
 use super::kubernetes::Form;
+use super::moment::{Instant, Moment};
 use super::output::Renderings;
 use super::{
     ByteArg, ClientChannel, CommandResult, Ctl, Failure, UNSUPPORTED, lease_id, number, prefix_end,
@@ -45,6 +47,9 @@ pub struct Get {
     /// Read at this revision (default: the latest)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
+    /// Read as of this time: an RFC 3339 time, or a duration before now, such as 15m
+    #[arg(long, value_name = "TIME", conflicts_with = "rev")]
+    at: Option<Instant>,
     /// Print only the keys
     #[arg(long)]
     keys_only: bool,
@@ -163,7 +168,15 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
 }
 
 impl Get {
+    /// Builds the request for a transaction.
     pub fn request(&self) -> Result<pb::RangeRequest, Failure> {
+        if self.at.is_some() {
+            return Err(Failure::usage("--at cannot be used in a transaction"));
+        }
+        self.request_without_time()
+    }
+
+    fn request_without_time(&self) -> Result<pb::RangeRequest, Failure> {
         if self.args.is_empty() {
             return Err(Failure::usage(
                 "get command needs one argument as key and an optional argument as range_end",
@@ -219,7 +232,7 @@ impl Get {
     }
 
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
-        let request = self.request()?;
+        let mut request = self.request_without_time()?;
         if self.count_only && ctl.write_out != "fields" {
             return Err(Failure::usage("--count-only is only for `--write-out=fields`"));
         }
@@ -227,6 +240,9 @@ impl Get {
             return Err(Failure::usage("print-value-only is only for `--write-out=simple`"));
         }
 
+        if let Some(time) = self.at {
+            request.revision = Moment::Time(time).revision(&mut Calls::new(ctl)).await?;
+        }
         let reply = if self.stream {
             ctl.call_kv(request, range_stream).await?.into_inner()
         } else {
@@ -417,9 +433,6 @@ impl Pages {
     }
 }
 
-/// Maximum number of attempts for a request whose auth token goes stale while it is in flight.
-const AUTH_ATTEMPTS: usize = 5;
-
 impl Ctl {
     /// Sends a KV request. If the auth token is stale, authenticates again and retries, which is
     /// safe because the rejected request had no effect.
@@ -435,9 +448,7 @@ impl Ctl {
                 Err(status) => status,
             };
 
-            let stale = ["revision of auth store is old", "invalid auth token"];
-            let is_stale = stale.iter().any(|text| refused.message().ends_with(text));
-            if !is_stale || attempts == AUTH_ATTEMPTS {
+            if !has_stale_token(&refused) || attempts == ATTEMPTS_MAX {
                 return Err(refused.into());
             }
             attempts += 1;

@@ -42,7 +42,7 @@ pub enum Member {
     // Without these aliases, the abbreviations `r` and `re` would also match `replace`.
     #[command(aliases = ["r", "re"])]
     Remove {
-        /// Member ID, in hexadecimal
+        /// The member's name, or its ID in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
@@ -51,7 +51,7 @@ pub enum Member {
     Replace(replace::Replace),
     /// Change a member's peer URLs
     Update {
-        /// Member ID, in hexadecimal
+        /// The member's name, or its ID in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
         /// Peer URLs of the member, comma-separated
@@ -60,7 +60,7 @@ pub enum Member {
     },
     /// Promote a learner to a voting member
     Promote {
-        /// Member ID, in hexadecimal
+        /// The member's name, or its ID in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
@@ -68,16 +68,39 @@ pub enum Member {
 
 #[derive(Args)]
 pub struct MoveLeader {
-    /// Member ID of the new leader, in hexadecimal
+    /// The new leader's name, or its ID in hexadecimal
     #[arg(value_name = "ID")]
     args: Vec<String>,
 }
 
-fn id(args: &[String]) -> Result<u64, Failure> {
-    let [id] = args else { return Err(Failure::usage("member ID is not provided")) };
-    member_id(id).map_err(|error| {
+/// A hexadecimal argument with more digits than this is no name.
+const SHORT_ID_DIGITS: usize = 12;
+
+async fn id(ctl: &Ctl, args: &[String]) -> Result<u64, Failure> {
+    let [member] = args else { return Err(Failure::usage("member ID is not provided")) };
+    id_or_name(ctl, member).await.map_err(|error| {
         Failure::usage(format!("bad member ID arg ({error}), expecting ID in Hex"))
     })
+}
+
+/// Returns the ID of the member that has `text` as its ID, or else as its name.
+async fn id_or_name(ctl: &Ctl, text: &str) -> Result<u64, String> {
+    let parsed = member_id(text);
+    if text.is_empty() || (parsed.is_ok() && text.len() > SHORT_ID_DIGITS) {
+        return parsed;
+    }
+
+    let mut members = match ctl.local_members().await {
+        Ok(members) => members,
+        Err(failure) => return parsed.map_err(|error| format!("{error}; {}", failure.text)),
+    };
+    let is_id = members.iter().any(|member| Ok(member.id) == parsed);
+    members.retain(|member| member.name == text && !is_id);
+    match &members[..] {
+        [] => parsed,
+        [member] => Ok(member.id),
+        _ => Err(format!("several members are named {text}")),
+    }
 }
 
 pub(super) fn urls(list: &str) -> Result<Vec<String>, Failure> {
@@ -95,7 +118,7 @@ impl Member {
                 add(ctl, args, peer_urls, *learner || *auto_promote, *auto_promote).await
             }
             Member::Remove { args } => {
-                let id = id(args)?;
+                let id = id(ctl, args).await?;
                 let request = pb::MemberRemoveRequest { id };
                 let reply = match ctl.cluster().await?.member_remove(request).await {
                     Err(status) if is_timeout(&status) => ctl.wait_for_removal(id, status).await?,
@@ -105,13 +128,13 @@ impl Member {
             }
             Member::Replace(replace) => replace.run(ctl).await,
             Member::Update { args, peer_urls } => {
-                let id = id(args)?;
+                let id = id(ctl, args).await?;
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls)? };
                 let reply = ctl.cluster().await?.member_update(request).await?.into_inner();
                 changed(ctl, id, "updated in", &reply)
             }
             Member::Promote { args } => {
-                let id = id(args)?;
+                let id = id(ctl, args).await?;
                 let request = pb::MemberPromoteRequest { id };
                 let reply = ctl.cluster().await?.member_promote(request).await?.into_inner();
                 changed(ctl, id, "promoted in", &reply)
@@ -278,7 +301,7 @@ impl MoveLeader {
         let [target] = &self.args[..] else {
             return Err(Failure::usage("move-leader command needs 1 argument"));
         };
-        let target_id = member_id(target).map_err(Failure::usage)?;
+        let target_id = id_or_name(ctl, target).await.map_err(Failure::usage)?;
 
         // Only the leader accepts the request, so it must be among the endpoints.
         let endpoints = ctl.connection.resolve_endpoints().await?;
@@ -303,5 +326,11 @@ impl MoveLeader {
 impl Ctl {
     pub async fn cluster(&self) -> Result<ClusterClient<ClientChannel>, Failure> {
         Ok(ClusterClient::new(self.member().await?))
+    }
+
+    /// Returns the members as any one of them knows them, which needs no quorum.
+    pub async fn local_members(&self) -> Result<Vec<pb::Member>, Failure> {
+        let request = pb::MemberListRequest { linearizable: false };
+        Ok(self.cluster().await?.member_list(request).await?.into_inner().members)
     }
 }

@@ -14,9 +14,13 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::request_op::Request;
 use quorate::api::proto::mvccpb::event::EventType;
 use quorate::api::proto::mvccpb::{Event, KeyValue};
+use quorate::api::proto::quorate::KeyspaceListRequest;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::kv::types::ApiError;
 use quorate_engine::io::biased_select;
 use std::path::PathBuf;
 use std::time::Duration;
+use tonic::{Code, Status};
 
 /// Maximum size of the keys and values in one transaction of the initial copy: half of etcd's
 /// default request limit.
@@ -44,6 +48,9 @@ pub struct MakeMirror {
     /// Strip --prefix from the keys at the destination
     #[arg(long)]
     no_dest_prefix: bool,
+    /// Keyspace at the destination. With --keyspace, this is required to write to a default keyspace
+    #[arg(long, value_name = "NAME")]
+    dest_keyspace: Option<String>,
     /// Client certificate for the destination (PEM)
     #[arg(long, requires = "dest_key")]
     dest_cert: Option<PathBuf>,
@@ -93,16 +100,28 @@ impl MakeMirror {
             insecure_transport: self.dest_insecure_transport,
             user: self.dest_user.clone(),
             password: self.dest_password.clone(),
+            keyspace: self.dest_keyspace.clone(),
             dial_timeout: ctl.connection.dial_timeout,
             command_timeout: ctl.connection.command_timeout,
             ..Connection::default()
         };
         dest.ask_password("Destination Password: ", Input::Free)?;
 
+        let channel = dest.any().await?;
+        if let Some(name) = ctl.connection.named_keyspace()
+            && self.dest_keyspace.is_none()
+            && is_default_keyspace(channel.clone()).await
+        {
+            return Err(Failure::usage(format!(
+                "--keyspace={name} selects only the source, and {destination} is a default keyspace. \
+                 Name the destination with --dest-keyspace=NAME or --dest-keyspace=default"
+            )));
+        }
+
         let keeps_prefix = self.dest_prefix.is_empty() && !self.no_dest_prefix;
         let dest_prefix = if keeps_prefix { &self.prefix } else { &self.dest_prefix };
         let mut mirror = Mirror {
-            client: KvClient::new(dest.any().await?),
+            client: KvClient::new(channel),
             dest,
             prefix: self.prefix.as_bytes(),
             dest_prefix: dest_prefix.as_bytes(),
@@ -176,6 +195,16 @@ impl MakeMirror {
             }
         }
     }
+}
+
+/// Returns false for a named keyspace, and for a server without keyspaces.
+async fn is_default_keyspace(channel: ClientChannel) -> bool {
+    let Err(refusal) = KeyspacesClient::new(channel).list(KeyspaceListRequest::default()).await
+    else {
+        return true;
+    };
+    refusal.code() != Code::Unimplemented
+        && refusal.message() != Status::from(ApiError::OnlyInDefaultKeyspace).message()
 }
 
 impl Mirror<'_> {

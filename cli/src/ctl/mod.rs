@@ -12,7 +12,11 @@ macro_rules! say {
     };
 }
 
+mod audit;
 mod auth;
+mod calls;
+mod changes;
+mod clients;
 mod diagnose;
 mod du;
 mod endpoints;
@@ -28,6 +32,8 @@ mod maintenance;
 mod members;
 mod migrate;
 mod mirror;
+mod moment;
+mod revert;
 mod scrub;
 pub(super) mod snapshot;
 mod survey;
@@ -77,7 +83,7 @@ struct Cli {
 }
 
 /// The options that all commands share, and the command to run.
-#[derive(Args)]
+#[derive(Args, Clone)]
 struct Ctl {
     #[command(flatten, next_help_heading = "Global options")]
     connection: Connection,
@@ -140,13 +146,15 @@ enum Command {
     #[command(subcommand, alias = "s")]
     Snapshot(Snapshot),
     /// Enable, disable or show the status of authentication
-    #[command(subcommand)]
+    // Without this alias, the abbreviation `au` would also match `audit`.
+    #[command(subcommand, alias = "au")]
     Auth(auth::Auth),
     /// Manage users
     #[command(subcommand)]
     User(auth::User),
     /// Manage roles and their permissions
-    #[command(subcommand)]
+    // Without this alias, the abbreviation `r` would also match `revert`.
+    #[command(subcommand, alias = "r")]
     Role(auth::Role),
     /// Acquire a named lock and hold it until interrupted. If a command is given, run it and
     /// release the lock when it exits
@@ -171,10 +179,19 @@ enum Command {
     /// Move a running etcd cluster to Quorate, or keep a standby of another cluster
     #[command(subcommand)]
     Migrate(migrate::Migrate),
-    /// Show the number and size of current keys and values, grouped by key prefix
+    /// Show the number and size of keys and of their old versions, grouped by key prefix
     Du(du::Du),
-    /// Show every change to a key since the last compaction
+    /// Show the changes of a key or a prefix, with their times and authors
     History(history::History),
+    /// Return a prefix to an earlier state, or undo one revision. Without --yes, it only shows what
+    /// would change. The exit code is 1 if a key could not be reverted
+    Revert(revert::Revert),
+    /// Print every change of keys, users, roles, members, keyspaces and limits as a line of JSON,
+    /// with its time and author, and without values
+    Audit(audit::Audit),
+    /// List, disconnect and limit the connected clients
+    #[command(subcommand)]
+    Client(clients::Client),
     /// Print the version
     Version,
     /// Print a shell completion script
@@ -288,6 +305,7 @@ impl Command {
             | Command::Options
             | Command::Snapshot(Snapshot::File(_)) => None,
             Command::Defrag(defrag) if defrag.data_dir.is_some() => None,
+            Command::History(history) if history.backup.from_backup.is_some() => None,
             Command::Put(put) if put.reads_input() => Some(Input::InUse),
             Command::Watch(watch) if watch.interactive => Some(Input::InUse),
             Command::User(auth::User::Add { interactive: false, .. })
@@ -313,7 +331,13 @@ impl Cli {
 
         let is_report = matches!(
             self.command,
-            Command::Top(_) | Command::Diagnose(_) | Command::History(_) | Command::Du(_)
+            Command::Top(_)
+                | Command::Diagnose(_)
+                | Command::History(_)
+                | Command::Du(_)
+                | Command::Revert(_)
+                | Command::Audit(_)
+                | Command::Client(clients::Client::List(_))
         );
         if is_report {
             ctl.format.check_text_or_json()?;
@@ -353,6 +377,9 @@ impl Cli {
             Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),
             Command::Du(du) => wait_for(Box::pin(du.run(ctl))),
             Command::History(history) => wait_for(Box::pin(history.run(ctl))),
+            Command::Revert(revert) => wait_for(Box::pin(revert.run(ctl))),
+            Command::Audit(audit) => wait_for(Box::pin(audit.run(ctl))),
+            Command::Client(client) => wait_for(Box::pin(client.run(ctl))),
             Command::Version => {
                 say_lines(version)?;
                 Ok(())

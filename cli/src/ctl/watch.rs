@@ -227,29 +227,44 @@ impl Watches<'_> {
                 std::future::pending::<()>().await;
             }
 
-            let Some((_, stream)) = &mut self.stream else {
-                match self.open().await {
-                    Err(failure) if !self.has_connected => return Err(failure),
-                    Err(_) => tokio::time::sleep(super::connection::RETRY_DELAY).await,
-                    Ok(()) => {}
-                }
-                continue;
-            };
+            if !self.has_connected {
+                self.open().await?;
+            } else if !self.is_open() {
+                self.reopen().await;
+            }
+            if let Some(response) = self.next_if_open().await? {
+                return Ok(response);
+            }
+        }
+    }
 
+    pub fn is_open(&self) -> bool {
+        self.stream.is_some()
+    }
+
+    /// Replaces a broken stream, however long that takes.
+    pub async fn reopen(&mut self) {
+        while !self.is_open() {
+            tokio::time::sleep(super::connection::RETRY_DELAY).await;
+            let _ = self.open().await;
+        }
+    }
+
+    /// Like `next`, but returns `None` if the stream has broken. Cancel-safe.
+    pub async fn next_if_open(&mut self) -> Result<Option<pb::WatchResponse>, Failure> {
+        while let Some((_, stream)) = &mut self.stream {
             match stream.message().await {
                 Ok(Some(response)) => {
                     self.update_resume_revision(&response);
                     if response.canceled || !response.created {
-                        return Ok(response);
+                        return Ok(Some(response));
                     }
                 }
                 Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
-                Ok(None) | Err(_) => {
-                    self.stream = None;
-                    tokio::time::sleep(super::connection::RETRY_DELAY).await;
-                }
+                Ok(None) | Err(_) => self.stream = None,
             }
         }
+        Ok(None)
     }
 
     /// Updates the revision at which the response's watch resumes if the stream breaks.

@@ -19,6 +19,8 @@ pub struct Listeners {
 pub struct ClientPorts {
     pub open: Vec<OpenPort>,
     pub options: ServerOptions,
+    /// The TLS contexts of the client ports and the peer ports.
+    pub tls: Vec<(Port, Arc<TlsContext>)>,
     /// Receives the connections on which a caller speaks HTTP to a peer port, instead of the peer
     /// protocol.
     pub peer_http: mpsc::Receiver<AcceptedConnection>,
@@ -50,7 +52,7 @@ impl Listeners {
         })?;
 
         let (http_channel, peer_http) = net::http_channel();
-        let peers = peer_net(config, http_channel)?;
+        let (peers, peer_tls) = peer_net(config, http_channel)?;
         for url in &config.listen_peer_urls {
             peers.bind(&url.address(), options.socket).map_err(|error| {
                 format!(
@@ -59,7 +61,10 @@ impl Listeners {
                 )
             })?;
         }
-        Ok(Listeners { peers, clients: ClientPorts { open, options, peer_http } })
+
+        let contexts = [(Port::Clients, options.secure.clone()), (Port::Peers, peer_tls)];
+        let tls = contexts.into_iter().filter_map(|(port, it)| Some((port, it?))).collect();
+        Ok(Listeners { peers, clients: ClientPorts { open, options, tls, peer_http } })
     }
 }
 
@@ -75,17 +80,22 @@ fn peer_tls_loader(config: Config) -> impl Fn() -> Result<Arc<TlsContext>, Strin
     }
 }
 
-fn peer_net(config: &Config, http: net::HttpSender) -> Result<PeerNet, String> {
+/// Also returns the TLS context, if the member begins with one.
+fn peer_net(
+    config: &Config,
+    http: net::HttpSender,
+) -> Result<(PeerNet, Option<Arc<TlsContext>>), String> {
     let known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
     let needs_tls = known.chain(&config.listen_peer_urls).any(|url| url.scheme().is_secure());
 
     let load = peer_tls_loader(config.clone());
     if needs_tls {
-        return Ok(PeerNet::new(Some(load()?), Some(http)));
+        let tls = Some(load()?);
+        return Ok((PeerNet::new(tls.clone(), Some(http)), tls));
     }
 
     // A peer can move to a TLS URL at any time, whatever this member's flags say.
-    Ok(PeerNet::with_tls_on_demand(load, Some(http)))
+    Ok((PeerNet::with_tls_on_demand(load, Some(http)), None))
 }
 
 fn endpoints(config: &Config) -> Vec<Endpoint> {

@@ -34,9 +34,9 @@ impl Process for OsProcess<'_> {
         let buffer_bytes = Memory::of_this_process().client_buffer_bytes(shards.len());
         shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
 
-        let ClientPorts { open, options, peer_http } =
+        let ClientPorts { open, options, tls, peer_http } =
             self.ports.take().expect("the ports are served once");
-        let make = |counters| Front::new(node, setup(counters));
+        let make = |counters| Front::new(node, Setup { tls: tls.clone(), ..setup(counters) });
         Front::serve(open, peer_http, &options, shards, &make)
     }
 

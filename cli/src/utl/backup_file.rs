@@ -2,6 +2,7 @@
 //! lines on standard error that report the file's revision, age and missing keyspaces.
 
 use super::decompress::UnpackedFile;
+use crate::client::output::Format;
 use crate::common::terminal::one_line;
 use clap::Args;
 use quorate::backup::{
@@ -38,6 +39,11 @@ impl WalFlags {
     /// Opens a snapshot or store file, and prints its revision, age and any warnings to standard
     /// error.
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
+        self.open_for(file, Format::Simple)
+    }
+
+    /// Like `open`, but prints only warnings beside JSON, which scripts capture together with standard error.
+    pub fn open_for(&self, file: &Path, format: Format) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
 
         // Decompress the file if necessary. The temporary copy is deleted when this function
@@ -50,7 +56,9 @@ impl WalFlags {
             Source::Store(store) => store.replayed(),
             Source::Snapshot(_) => None,
         };
-        eprint!("{}", state(file, &source.keyspaces()?, source.timestamp(), replayed));
+        if format != Format::Json {
+            eprint!("{}", state(file, &source.keyspaces()?, source.timestamp(), replayed));
+        }
         eprint!("{}", warnings(&source.warnings()?, &source.missing()?));
         Ok(source)
     }

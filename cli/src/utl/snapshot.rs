@@ -42,7 +42,7 @@ fn print_row(
 /// ones.
 pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
-    let source = wal.open(file).map_err(text)?;
+    let source = wal.open_for(file, format).map_err(text)?;
     let held = source.keyspaces().map_err(text)?;
     let missing = source.missing().map_err(text)?;
 
@@ -83,7 +83,7 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
 }
 
 pub fn status(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, String> {
-    let source = wal.open(file).map_err(|error| error.to_string())?;
+    let source = wal.open_for(file, format).map_err(|error| error.to_string())?;
     let progress = Progress::of_reading("status", file, 1);
     let now = source.status().map_err(|error| error.to_string())?;
     drop(progress);
@@ -246,7 +246,7 @@ pub fn hash(
     format: Format,
 ) -> Result<Exit, String> {
     let text = |error: RestoreError| error.to_string();
-    let source = wal.open(file).map_err(text)?;
+    let source = wal.open_for(file, format).map_err(text)?;
     let hashed = |view: KeyspaceView| {
         view.hash_kv(rev).map_err(|error| match error {
             ReadError::Api(error) => quorate::api::errors::row(&error).1.to_string(),

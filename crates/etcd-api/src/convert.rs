@@ -4,6 +4,8 @@
 //! Unknown enum values and missing operations are rejected during conversion, because the internal
 //! types cannot represent them. Keys and values are not copied: they share the request's buffer.
 
+pub mod audit;
+
 use super::proto::etcdserverpb as pb;
 use super::proto::mvccpb;
 use crate::proto::authpb;
@@ -220,7 +222,7 @@ fn compare_to_proto(c: Compare) -> pb::Compare {
     let (target, union) = match c.target {
         CompareTarget::Version(v) => (0, Some(TargetUnion::Version(v))),
         CompareTarget::Create(v) => (1, Some(TargetUnion::CreateRevision(v))),
-        CompareTarget::Mod(v) => (2, Some(TargetUnion::ModRevision(v))),
+        CompareTarget::Mod(v) | CompareTarget::Changed(v) => (2, Some(TargetUnion::ModRevision(v))),
         CompareTarget::Value(v) => (3, Some(TargetUnion::Value(v))),
         CompareTarget::Lease(v) => (4, Some(TargetUnion::Lease(v))),
         CompareTarget::Unknown => (i32::MAX, None),

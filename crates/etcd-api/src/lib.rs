@@ -3,6 +3,7 @@
 //! It has etcd's client API: the protobuf types, their gRPC servers and clients, their conversion to the
 //! types of `quorate_kv`, and the client that follows another cluster. It knows no running member.
 
+mod client_load;
 pub mod convert;
 pub mod encoding;
 pub mod follower;

@@ -21,6 +21,8 @@ pub enum KvAction {
     Renew { group: GroupId, token: Token, leases: Arc<[LeaseId]> },
     /// The apply worker has computed the cost of a deletion.
     DeletionCounted(Box<Counting>),
+    /// What to add to the core's time, with wrapping, to get the wall clock's. It dates expiries of leases.
+    SetWallOffset(u64),
 }
 
 /// The answer to `KvAction::Lease`.

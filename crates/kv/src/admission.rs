@@ -1,8 +1,10 @@
 //! The checks that a client's command passes before it is proposed.
 
 use super::Core;
+use super::codec::command::origin_bytes;
 use super::mvcc::quota_cost;
 use super::request::Unproposed;
+use super::types::audit::AuditCommand;
 use super::types::auth::AuthCommand;
 use super::types::command::{AlarmRequest, RequestOp};
 use super::types::{ApiError, Command, GroupId, LeaseId, Phase};
@@ -17,14 +19,19 @@ use quorate_engine::types::AlarmKind;
 pub(super) fn propose(core: &mut Core, unproposed: Unproposed) {
     let Unproposed { group, token, request, encoded } = unproposed;
     let command = &request.command;
+    let bytes_max = core.config().request_bytes_max + origin_bytes(request.origin.as_ref());
+    let fits_without_origin = |data: &bytes::Bytes| data.len() <= bytes_max;
+
     let admission = Admission {
         growth: quota_cost(command),
         refusal: refused_by_state(core, group, command),
         adds_metadata: adds_users_or_roles(command),
         // A backup chunk may exceed the request size limit, because it can hold the largest
         // possible put plus some overhead. gRPC has already limited the chunk's size. The same
-        // holds for a source's revisions, which the server's `migration` divides.
-        may_be_oversized: is_administrative(command),
+        // holds for a source's revisions, which the server's `migration` divides, and for a revert.
+        may_be_oversized: is_administrative(command)
+            || command.is_revert()
+            || encoded.as_ref().is_some_and(fits_without_origin),
         // The core normally test-decodes a command before proposing it, because the decoder
         // enforces limits. No such limit applies to a put, so a put skips the test.
         is_decodable: matches!(command, Command::Put(_)),
@@ -98,7 +105,13 @@ fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<Ap
 /// Returns whether the command belongs to a restore or a migration, which clients of the default
 /// keyspace begin.
 fn is_administrative(command: &Command) -> bool {
-    matches!(command, Command::Load(_) | Command::Migration(_) | Command::SkipRevisions { .. })
+    match command {
+        Command::Audit(command) => matches!(**command, AuditCommand::LoadRows(_)),
+        _ => matches!(
+            command,
+            Command::Load(_) | Command::Migration(_) | Command::SkipRevisions { .. }
+        ),
+    }
 }
 
 fn adds_users_or_roles(command: &Command) -> bool {
@@ -126,7 +139,7 @@ pub fn changes_data(command: &Command) -> bool {
         Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
         Command::Migration(command) => command.step.changes_data(),
         Command::Compressed(write) => changes_data(write),
-        Command::SkipRevisions { .. } => false,
+        Command::SkipRevisions { .. } | Command::Audit(_) => false,
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
     }
 }

@@ -151,7 +151,7 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     // With auth enabled, only root may compact. Automatic compaction runs as root, because the
     // server's operator configured it.
     let caller = Some(Caller { user: ROOT.to_string(), auth_revision: 0 });
-    core.propose_internal(group, &Request { caller, command });
+    core.propose_internal(group, &Request { caller, origin: None, command });
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! and the apply worker.
 
 use super::retention::Progress;
+use super::types::audit::{AdminChange, Author};
 use super::types::auth::TokenChange;
 use super::types::reply::{Event, LeaseChange};
 use super::types::skipped::SkippedRevisions;
@@ -33,6 +34,8 @@ pub struct Changes {
     /// How many of `lease_changes` are expiries.
     pub leases_expired: u64,
     pub tokens: Vec<TokenChange>,
+    /// The changes to log.
+    pub audited: Vec<(Author, AdminChange)>,
     /// The keyspace's revision and compacted revision after the batch.
     pub revision: i64,
     pub compact_revision: i64,

@@ -51,6 +51,8 @@ pub struct KvExtension {
     pub(super) deletions: Deletions,
     /// Whether the driver executes `KvEffect::Count`. Otherwise the apply worker counts.
     pub has_reader: bool,
+    /// See `KvAction::SetWallOffset`.
+    pub(super) wall_offset_ms: u64,
 }
 
 /// The core's state for one keyspace.
@@ -160,6 +162,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             lease_ids: Prng::stream(core.seed, "leases"),
             deletions: Deletions::default(),
             has_reader: false,
+            wall_offset_ms: 0,
         }
     }
 
@@ -206,6 +209,7 @@ impl CoreHooks<Keyspace> for KvExtension {
             KvAction::Propose(unproposed) => submit(core, unproposed),
             KvAction::Fence { group, token, alarm } => admission::fence(core, group, token, alarm),
             KvAction::DeletionCounted(counting) => deletions::counted(core, *counting),
+            KvAction::SetWallOffset(offset_ms) => core.extension.wall_offset_ms = offset_ms,
         }
     }
 

@@ -11,6 +11,7 @@
 use super::lease_handover::{self, Clock, Handover};
 use super::lease_messages::{LeaseMessage, LeaseOutcome, LeaseTimes};
 use super::lessor::{Lessor, Renewal, revokes_max};
+use super::types::audit::{Author, Origin};
 use super::types::command::LeaseLeader;
 use super::types::reply::LeaseChange;
 use super::types::{Command, GroupId, LeaseId, LogIndex, NodeId, Phase, RequestId, Term};
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use quorate_engine::core::PendingQuery;
 use quorate_engine::core::reads::ROUND_RETRY_MS;
 use quorate_engine::types::AlarmKind;
+use quorate_engine::types::version::ClusterVersion;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -575,7 +577,10 @@ fn expire_until(core: &mut Core, group: GroupId, horizon_ms: Option<u64>) {
         return;
     }
     let command = Command::LeaseRevoke { ids: ids.clone(), leader: Some(leader) };
-    let seq = core.propose_internal(group, &command.into());
+    let time_ms = now.wrapping_add(core.extension.wall_offset_ms);
+    let origin = (core.root().version >= ClusterVersion::V6)
+        .then(|| Origin { time_ms, author: Author::default() });
+    let seq = core.propose_internal(group, &super::Request { caller: None, origin, command });
     leases(core, group).lessor.revoking(ids, seq);
 }
 

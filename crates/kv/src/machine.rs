@@ -22,12 +22,13 @@ impl StateMachine for Keyspace {
 
     fn apply(
         &mut self,
-        Request { caller, command }: Request,
+        Request { caller, origin, command }: Request,
         at: ApplyContext,
     ) -> Result<AppliedCommand, StorageError> {
+        let event_bytes = Some(WATCHER_BUFFER_BYTES_MAX);
         let (applied, unreported) =
-            self.apply_at_once(caller.as_ref(), &command, &at, Some(WATCHER_BUFFER_BYTES_MAX))?;
-        Ok(AppliedCommand { command, applied, unreported })
+            self.apply_at_once(caller.as_ref(), origin.as_ref(), &command, &at, event_bytes)?;
+        Ok(AppliedCommand { command, origin, applied, unreported })
     }
 
     fn view(&self) -> KeyspaceView {

@@ -8,6 +8,7 @@
 //! delivers it.
 
 use super::mvcc::{Applied, DeferredRange};
+use super::types::audit::Origin;
 use super::types::auth::Caller;
 use super::types::reply::Reply;
 use super::types::{Command, GroupId, KeyRange};
@@ -19,12 +20,14 @@ use quorate_engine::core::action::Token;
 pub struct Request {
     /// `None` if the client is not authenticated, or the member itself proposes the command.
     pub caller: Option<Caller>,
+    /// See `Proposal::origin`.
+    pub origin: Option<Origin>,
     pub command: Command,
 }
 
 impl From<Command> for Request {
     fn from(command: Command) -> Request {
-        Request { caller: None, command }
+        Request { caller: None, origin: None, command }
     }
 }
 
@@ -32,6 +35,7 @@ impl From<Command> for Request {
 #[derive(Debug)]
 pub struct AppliedCommand {
     pub command: Command,
+    pub origin: Option<Origin>,
     pub applied: Applied,
     /// A range that includes every key that the command changed. Set only if the command had too
     /// many watch events to hold in memory.

@@ -52,6 +52,8 @@ pub enum Note {
         from: NodeId,
         /// The new term.
         term: Term,
+        /// Whether the sender campaigns because the leader has told it to.
+        is_transfer: bool,
     },
     /// A vote or pre-vote request was ignored because the leader was heard from recently.
     VoteIgnored {
@@ -263,7 +265,7 @@ impl fmt::Display for Note {
             Note::Elected { term, last } => write!(f, "elected in term {term}, log ends at {last}"),
             Note::ToldToLead { by } => write!(f, "{by} is transferring leadership to this node"),
             Note::SteppedDown { term, why } => write!(f, "stepped down in term {term}: {why}"),
-            Note::NewerTerm { from, term } => write!(f, "newer term {term} from {from}"),
+            Note::NewerTerm { from, term, .. } => write!(f, "newer term {term} from {from}"),
             Note::VoteIgnored { from, term } => {
                 write!(f, "vote for {from} in term {term} ignored: the leader is alive")
             }

@@ -17,6 +17,9 @@ pub struct CertificateSummary {
     pub dns_names: Vec<String>,
     /// The IP addresses among the subject alternative names.
     pub addresses: Vec<IpAddr>,
+    /// The start of the validity period. Like `not_after`, it is in seconds since the Unix epoch.
+    pub not_before: i64,
+    pub not_after: i64,
 }
 
 /// The reason for rejecting a certificate.

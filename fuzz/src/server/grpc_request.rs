@@ -71,7 +71,8 @@ fn echo(request: Request<Bytes>) -> Result<Response<pb::TxnRequest>, Status> {
     {
         // A log entry that cannot be decoded would stop every member.
         let id = RequestId { origin: 1, seq: 1 };
-        let proposal = Proposal { id, caller: None, command: Command::Txn(txn).into() };
+        let proposal =
+            Proposal { id, caller: None, origin: None, command: Command::Txn(txn).into() };
         assert_eq!(decode_proposal(&encode_proposal(&proposal)), Ok(proposal));
     }
     Ok(Response::new(message))

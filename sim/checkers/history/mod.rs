@@ -265,7 +265,7 @@ impl History {
         now_us: u64,
         group: GroupId,
         entry: &Entry,
-        (position, Proposal { id, caller, command }): (usize, Proposal),
+        (position, Proposal { id, caller, command, .. }): (usize, Proposal),
     ) -> Checked {
         let keyspace = self.groups.entry(group).or_default();
         let old = keyspace.requests.insert(id, entry.index);

@@ -25,7 +25,12 @@ fn read(revision: i64) -> RangeRequest {
 
 /// Wraps `command` in a proposal with sequence number `seq`.
 pub(super) fn proposal(seq: u64, command: Command) -> Proposal {
-    Proposal { id: RequestId { origin: 1, seq }, caller: None, command: command.into() }
+    Proposal {
+        id: RequestId { origin: 1, seq },
+        caller: None,
+        origin: None,
+        command: command.into(),
+    }
 }
 
 pub(super) fn at(n: u64) -> LogIndex {

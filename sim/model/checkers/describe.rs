@@ -124,6 +124,7 @@ pub(super) fn compare(compare: &Compare) -> String {
         CompareTarget::Mod(n) => format!("mod({key}) {how} {n}"),
         CompareTarget::Value(v) => format!("val({key}) {how} {}", bytes(v)),
         CompareTarget::Lease(n) => format!("lease({key}) {how} {n}"),
+        CompareTarget::Changed(n) => format!("changed({key}) {how} {n}"),
         CompareTarget::Unknown => format!("?({key})"),
     }
 }

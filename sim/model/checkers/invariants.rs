@@ -124,6 +124,11 @@ quorate_dst::rules! {
     "backup-growth": "a continuous backup begins one history for each cluster, takes base snapshots when they are due, and deletes what has expired",
     "refusal-destroys": "a failed start or restore leaves every file unchanged",
     "silent-stop": "a server that stops because of a disk failure reports the I/O error",
+    // Incidents.
+    "wrong-author": "each revision's author is the client that wrote it, also when forwarded, resent or restored, until it is compacted",
+    "revert-loses": "a revert overwrites no change that is later than those which it takes back",
+    "revert-wrong": "a revert gives each key that nobody else has changed its earlier state, and writes it once",
+    "client-list": "a list of clients has its caller, and in a named keyspace no client of another",
     // Two clusters.
     "both-writable": "a source commits no revision after the keyspace that followed it has taken over",
     "fence-order": "a follower takes over only while its source is fenced, at the source's last revision and with its leases",

@@ -13,9 +13,7 @@ use tonic::Status;
 use tonic::codegen::http;
 
 /// The common name of a verified client certificate, stored in a request's extensions. It
-/// identifies the user if the request has no token. The JSON gateway must not copy this extension
-/// to the gRPC request, because in etcd a client certificate does not authenticate a gateway
-/// request.
+/// identifies the user if the request has no token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName(pub String);
 

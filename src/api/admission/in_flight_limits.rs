@@ -8,6 +8,7 @@
 use super::redirect::Refusals;
 use crate::api::rpc_table::Counters;
 use crate::member::NodeHandle;
+use crate::member::clients::{Client, Source};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use quorate_etcd_api::grpc::framing::PartialMessage;
@@ -152,17 +153,67 @@ impl Drop for Charge {
 #[derive(Clone)]
 pub struct InFlight(Arc<Request>);
 
-struct Request(Charge);
+struct Request {
+    charge: Charge,
+    source: Option<Source>,
+    /// Set once the request's user is known.
+    client: OnceLock<Arc<Client>>,
+    /// The request's first key, for the log line of a slow request.
+    key: OnceLock<Bytes>,
+}
 
 impl InFlight {
     pub fn new(load: &Arc<ConnectionLoad>, counters: &Arc<Counters>) -> InFlight {
+        InFlight::from_source(None, load, counters)
+    }
+
+    pub(crate) fn from_source(
+        source: Option<Source>,
+        load: &Arc<ConnectionLoad>,
+        counters: &Arc<Counters>,
+    ) -> InFlight {
         load.requests.fetch_add(1, Relaxed);
         counters.requests_open.fetch_add(1, Relaxed);
-        InFlight(Arc::new(Request(Charge::new(load, counters, Buffer::Received))))
+
+        let charge = Charge::new(load, counters, Buffer::Received);
+        InFlight(Arc::new(Request {
+            charge,
+            source,
+            client: OnceLock::new(),
+            key: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn source(&self) -> Option<&Source> {
+        self.0.source.as_ref()
+    }
+
+    pub(crate) fn client(&self) -> Option<&Arc<Client>> {
+        self.0.client.get()
+    }
+
+    /// Counts the request as one of `user` in the keyspace of `node`, and returns that client.
+    pub(crate) fn attribute(&self, node: &NodeHandle, user: &str) -> Option<&Arc<Client>> {
+        let source = self.source()?;
+        Some(self.0.client.get_or_init(|| {
+            let client = source.client(node.group(), user);
+            client.begin_request();
+            client.count(node.now(), 1, 0);
+            client
+        }))
+    }
+
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        self.0.key.get()
+    }
+
+    pub(crate) fn note_key(&self, key: &Bytes) {
+        // A long key might keep a large request in memory until its response is sent.
+        self.0.key.get_or_init(|| Bytes::copy_from_slice(&key[..key.len().min(256)]));
     }
 
     fn charge(&self) -> &Charge {
-        &self.0.0
+        &self.0.charge
     }
 
     /// Returns the recent refusals on the request's connection, if that is the client's own.
@@ -251,8 +302,9 @@ impl InFlight {
 
 impl Drop for Request {
     fn drop(&mut self) {
-        self.0.load.requests.fetch_sub(1, Relaxed);
-        self.0.counters.requests_open.fetch_sub(1, Relaxed);
+        self.charge.load.requests.fetch_sub(1, Relaxed);
+        self.charge.counters.requests_open.fetch_sub(1, Relaxed);
+        self.client.get().inspect(|client| client.end_request());
     }
 }
 

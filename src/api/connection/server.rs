@@ -28,6 +28,7 @@ use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
 use crate::api::hyper_runtime::{Spawner, sleep};
 use crate::api::rpc_table::Counters;
+use crate::member::clients::{OpenConnection, Source};
 use bytes::Bytes;
 use http_settings::{Waits, builder, tunnel_builder};
 use hyper::body::Incoming;
@@ -35,11 +36,13 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use quorate_engine::io::descriptors::CLIENTS;
 use quorate_engine::io::sockets;
-use quorate_engine::io::sockets::{AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
+use quorate_engine::io::sockets::{
+    AcceptedSocket, Acceptor, Bound, Origin, SocketAddress, SocketOptions,
+};
 use quorate_engine::io::threads::{self, essential};
 use quorate_engine::io::tokio_backend::TokioClock;
 use quorate_engine::io::{Clock, biased_select, until};
-use quorate_engine::tls::stream::{Peekable, Stream};
+use quorate_engine::tls::stream::{CertificateSummary, Peekable, Stream};
 use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
@@ -79,6 +82,11 @@ pub trait RequestHandler: Clone + Send + Sync + 'static {
         request: http::Request<B>,
         via: &ConnectionInfo,
     ) -> Self::Future;
+
+    /// Lists a client's connection for as long as the result exists.
+    fn connect(&self, _: Origin, _: Option<&CertificateSummary>) -> Option<OpenConnection> {
+        None
+    }
 
     /// Returns whether the response to `path` is a stream of lines.
     fn responds_in_lines(&self, _path: &str) -> bool {
@@ -152,6 +160,8 @@ pub struct ConnectionInfo {
     pub is_relayed: bool,
     /// Why the request was forwarded to this member, if it was.
     pub hop: Option<Hop>,
+    /// The client's own connection, which may be to another member.
+    pub source: Option<Source>,
     pub load: Arc<ConnectionLoad>,
 }
 
@@ -165,6 +175,8 @@ pub enum Hop {
     ToHost,
     /// The sender cannot serve the keyspace.
     Detour,
+    /// The sender asks each member about its clients, and has checked the right to do so.
+    Survey,
 }
 
 /// Options that apply to all client ports.
@@ -553,7 +565,8 @@ impl<A: RequestHandler> ClientThread<A> {
                 Inbound::Member(tunnel) => {
                     let accepted = AcceptedConnection {
                         stream: Stream::Inside(Peekable::new(tunnel)),
-                        common_name: None,
+                        from: Origin::Unix,
+                        certificate: None,
                         server_name: None,
                     };
                     (Some(accepted), Serves::Everything, None)
@@ -566,9 +579,23 @@ impl<A: RequestHandler> ClientThread<A> {
                     () = is_too_late => return,
                 },
             };
-            let Some(AcceptedConnection { stream, common_name, server_name }) = accepted else {
+            let Some(AcceptedConnection { stream, from, certificate, server_name }) = accepted
+            else {
                 return;
             };
+
+            let listed =
+                (!is_relayed).then(|| answer.connect(from, certificate.as_deref())).flatten();
+            let disconnected = async {
+                match &listed {
+                    Some(listed) => listed.connection.closed().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let source = listed
+                .as_ref()
+                .map(|it| Source { connection: it.connection.clone(), administrator: None });
+            let common_name = certificate.map(|certificate| certificate.common_name);
 
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.clone().filter(|_| names_users).map(CertificateName);
@@ -583,6 +610,7 @@ impl<A: RequestHandler> ClientThread<A> {
                 keyspace,
                 is_relayed,
                 hop: None,
+                source,
                 load,
             };
 
@@ -631,6 +659,7 @@ impl<A: RequestHandler> ClientThread<A> {
                 // Connection errors are ignored, because the client sees them itself.
                 _ = served => return,
                 () = lines.evicted() => return,
+                () = disconnected => return,
                 () = draining => connection.as_mut().graceful_shutdown(),
             }
 

@@ -4,7 +4,7 @@
 import { metrics, page, patience, poll, setMemberUrls, setOwnReadMs } from './api.js';
 
 // The bulk of /metrics, which no finding needs.
-const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|unhealthy|refused|series_withheld)|quorate_keyspace_.* 0$)/;
+const UNUSED = /^(#|grpc_|(?!etcd_disk_wal_fsync)\w+_bucket|quorate_keyspace_(?!alarms|bytes|quota_bytes|unhealthy|refused|series_withheld)|quorate_keyspace_.* 0$)/;
 // With more unhealthy keyspaces in all reports together, the request would be too large. /metrics still counts them.
 const KEYSPACES_MAX = 3_000;
 

@@ -49,6 +49,7 @@ const FILES: &[(&str, &str, &str)] = &[
     file!("vendor/uplot.js", SCRIPT),
     file!("vendor/uplot.css", STYLE),
     manual!("operate/disk-full.md"),
+    manual!("operate/incidents.md"),
     manual!("concepts/failures.md"),
     manual!("keyspaces/README.md"),
     manual!("from-etcd/migration.md"),

@@ -2,6 +2,9 @@
 
 use super::report::EndpointReport;
 use super::{list, printable};
+use crate::api::monitoring::keyspace_series::is_of_named_keyspace;
+use crate::api::routing::keyspace_selection::AS_ROOT_OF;
+use crate::shell;
 use quorate_etcd_api::proto::etcdserverpb as pb;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,6 +92,8 @@ impl<'a> Member<'a> {
 
 pub struct Cluster<'a> {
     pub keyspace: Option<&'a str>,
+    /// The value of `--keyspace`, which may also say as whom the user acts.
+    selector: Option<&'a str>,
     pub responding: Vec<Member<'a>>,
     pub failed: Vec<&'a EndpointReport>,
     /// The member list of the best-connected member.
@@ -103,7 +108,7 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub fn new(reports: &'a [EndpointReport], keyspace: Option<&'a str>) -> Cluster<'a> {
+    pub fn new(reports: &'a [EndpointReport], selector: Option<&'a str>) -> Cluster<'a> {
         let (responding, failed): (Vec<_>, Vec<_>) =
             reports.iter().partition(|report| report.responds());
         let mut responding: Vec<Member<'a>> = responding.into_iter().map(Member::new).collect();
@@ -129,7 +134,8 @@ impl<'a> Cluster<'a> {
             unstarted.retain(|id| !names.contains_key(id));
         }
         Cluster {
-            keyspace,
+            keyspace: selector.map(|name| name.strip_prefix(AS_ROOT_OF).unwrap_or(name)),
+            selector,
             failed,
             members: best.map(|member| member.members.clone()).unwrap_or_default(),
             running: responding
@@ -141,6 +147,19 @@ impl<'a> Cluster<'a> {
             responding,
             names,
         }
+    }
+
+    /// Returns the start of a command for the keyspace that was examined.
+    pub fn ctl(&self) -> String {
+        let flag = self.selector.map(|name| format!(" --keyspace={}", shell::word(name)));
+        format!("quorate ctl{}", flag.unwrap_or_default())
+    }
+
+    /// Returns the examined keyspace as a word for a command, unless it is the default one. A port or a
+    /// host name selects a keyspace without telling its name.
+    pub fn named_keyspace(&self) -> Option<String> {
+        let is_named = self.responding.iter().any(|it| is_of_named_keyspace(&it.report.metrics));
+        self.keyspace.map(shell::word).or(is_named.then(|| "NAME".to_string()))
     }
 
     pub fn best(&self) -> Option<&Member<'a>> {

@@ -9,11 +9,13 @@
 //! - It points to a procedure that can lose data only if no reachable member can supply the data.
 
 mod availability;
+mod certificates;
 mod facts;
 mod identity;
 pub mod keyspaces;
 mod migrations;
 mod operations;
+mod quotas;
 pub mod report;
 mod resources;
 #[cfg(test)]
@@ -47,6 +49,8 @@ impl Diagnosis {
         identity::check(&cluster, &mut found);
         availability::check(&cluster, &mut found);
         resources::check(&cluster, &mut found);
+        quotas::check(&cluster, &mut found);
+        certificates::check(&cluster, &mut found);
         keyspaces::check(&cluster, &mut found);
         operations::check(&cluster, &mut found);
         migrations::check(&cluster, &mut found);

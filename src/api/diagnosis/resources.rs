@@ -1,11 +1,11 @@
-//! Checks the alarms, and each member's disk, quota, clock and load.
+//! Checks the alarms, and each member's disk, clock and load.
 
 use super::facts::{Cluster, Member};
+use super::quotas::{advice_at_quota, usage};
 use super::{Diagnosis, printable};
-use crate::telemetry::logger::bytes;
+use crate::api::routing::keyspace_selection::AS_ROOT_OF;
 use crate::telemetry::metrics::SLOW_FSYNC;
-use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Number of Raft entries by which a member may lag before it is reported.
 const LAG_MAX: u64 = 5_000;
@@ -35,7 +35,6 @@ pub fn check(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     for member in &cluster.responding {
         damage(cluster, member, found);
         space(member, found);
-        uncompressed_size(member, found);
         stalls(member, found);
         impairments(member, found);
         recurring_delays(cluster, member, found);
@@ -58,16 +57,6 @@ fn indexes(member: &Member<'_>) -> Option<(u64, u64)> {
         .map(|response| (response.raft_index, response.raft_applied_index)))
 }
 
-/// Returns the bytes in use and the quota, if the member has a quota.
-fn usage(member: &Member<'_>) -> Option<[u64; 2]> {
-    let [used, quota] = match &member.report.status {
-        Ok(status) => [status.db_size_in_use, status.db_size_quota].map(i64::unsigned_abs),
-        Err(_) => ["etcd_mvcc_db_total_size_in_use_in_bytes", "etcd_server_quota_backend_bytes"]
-            .map(|name| member.report.sum(name) as u64),
-    };
-    (quota > 0).then_some([used, quota])
-}
-
 fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
     let (mut alarms, mut keyspaces) = (BTreeSet::new(), BTreeSet::new());
     // A member without a leader may still have alarms that the cluster has cleared.
@@ -87,30 +76,42 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
             active("quorate_keyspace_alarms").map(|series| printable(series.label("keyspace"))),
         );
     }
+
+    // The examined keyspace's alarms are described in full.
+    let is_tenant = cluster.named_keyspace().is_some();
+    keyspaces.retain(|name| {
+        alarms.is_empty() || !is_tenant || cluster.keyspace.is_some_and(|own| own != name)
+    });
+
+    let ctl = cluster.ctl();
     for (id, alarm) in alarms {
         match (id, alarm.as_str()) {
             (_, "NOSPACE") => nospace(cluster, id, found),
             (0, _) => found.add(
                 "alarm-corrupt",
                 format!("a {alarm} alarm is active, and names no member"),
-                "compare the members' data with `quorate ctl endpoint hashkv --cluster`. If no \
-                 majority agrees, stop the members, copy their data directories, and see \
-                 docs/recovery/README.md",
+                format!(
+                    "compare the members' data with `{ctl} endpoint hashkv --cluster`. If no \
+                     majority agrees, stop the members, copy their data directories, and see \
+                     docs/recovery/README.md"
+                ),
             ),
             _ if !cluster.members.is_empty() && !cluster.members.contains_key(&id) => found.add(
                 "alarm-corrupt",
                 format!("a {alarm} alarm is active for {id:x}, which is not a member"),
                 format!(
-                    "{FENCE}. Otherwise it is left from a removed member: disarm it if `quorate ctl \
+                    "{FENCE}. Otherwise it is left from a removed member: disarm it if `{ctl} \
                      endpoint hashkv --cluster` shows equal hashes"
                 ),
             ),
             _ => found.add(
                 "alarm-corrupt",
                 format!("{} has a {alarm} alarm", cluster.name(id)),
-                "compare the members' data with `quorate ctl endpoint hashkv --cluster`. If this \
-                 member's differs, keep a copy of its data directory, which may hold writes that \
-                 the others lack. Then replace the member. See docs/recovery/one-member.md",
+                format!(
+                    "compare the members' data with `{ctl} endpoint hashkv --cluster`. If this \
+                     member's differs, keep a copy of its data directory, which may hold writes \
+                     that the others lack. Then replace the member. See docs/recovery/one-member.md"
+                ),
             ),
         }
     }
@@ -121,7 +122,7 @@ fn alarms(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         }
     };
     for name in keyspaces {
-        let word = crate::shell::word(&name);
+        let word = crate::shell::word(format!("{AS_ROOT_OF}{name}"));
         found.add(
             "keyspace-alarm",
             format!("keyspace {name} has an active alarm"),
@@ -144,21 +145,14 @@ fn nospace(cluster: &Cluster<'_>, id: u64, found: &mut Diagnosis) {
             "free up space on the full disk; the alarm then clears by itself".to_string(),
         )
     } else if is_at_quota {
-        let raise = match cluster.keyspace {
-            Some(name) => {
-                format!("run `quorate ctl keyspace quota {} SIZE`", crate::shell::word(name))
-            }
-            None => "raise --quota-backend-bytes".to_string(),
-        };
-        let remedy = format!(
-            "{raise}, or delete keys that you do not need and compact the history. `quorate ctl \
-             du` shows which key prefixes use the most space"
-        );
-        (", and its quota is nearly used up", remedy)
+        (", and its quota is nearly used up", advice_at_quota(cluster))
     } else {
-        let remedy = "the cause is unknown. Check the member's free disk space and its quota. If \
-                      both suffice, run `quorate ctl alarm disarm`";
-        ("", remedy.to_string())
+        let remedy = format!(
+            "the cause is unknown. Check the member's free disk space and its quota. If both \
+             suffice, run `{} alarm disarm`",
+            cluster.ctl()
+        );
+        ("", remedy)
     };
     found.add(
         "alarm-nospace",
@@ -206,43 +200,6 @@ fn space(member: &Member<'_>, found: &mut Diagnosis) {
     }
     if let Some(remedy) = member.full_disk {
         found.add("disk-full", format!("{} has a full disk", member.label), remedy);
-    }
-    if let Some([used, quota]) = usage(member).filter(|[used, quota]| *used > quota / 5 * 4) {
-        let percent = used as f64 / quota as f64 * 100.0;
-        found.add(
-            "near-quota",
-            format!("{} uses {}, which is {percent:.0}% of its quota", member.label, bytes(used)),
-            "raise the quota, or run `quorate ctl compaction REVISION` to discard old revisions. \
-             To compact automatically, set --auto-compaction-retention",
-        );
-    }
-}
-
-fn uncompressed_size(member: &Member<'_>, found: &mut Diagnosis) {
-    for [size, limit] in [
-        ["quorate_uncompressed_bytes", "quorate_uncompressed_limit_bytes"],
-        ["quorate_keyspace_uncompressed_bytes", "quorate_keyspace_uncompressed_limit_bytes"],
-    ] {
-        let limits: BTreeMap<_, _> = member
-            .report
-            .series(limit)
-            .map(|series| (series.label("keyspace").to_string(), series.value))
-            .collect();
-        for size in member.report.series(size) {
-            let name = size.label("keyspace");
-            let Some(limit) =
-                limits.get(name).filter(|limit| **limit > 0.0 && size.value > 0.8 * **limit)
-            else {
-                continue;
-            };
-            let name = printable(if name.is_empty() { DEFAULT_KEYSPACE } else { name });
-            let (label, percent) = (&member.label, size.value / limit * 100.0);
-            found.add(
-                "near-quota",
-                format!("keyspace {name} on {label} is at {percent:.0}% of its uncompressed limit"),
-                "raise the quota, or delete keys and compact the history. See docs/deploy/tuning.md",
-            );
-        }
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn needs_clearance<B>(rpc: &Rpc, request: &Request<B>) -> bool {
     matches!(rpc.access, Access::Known | Access::Admin)
         && !rpc.is_for_any_member()
         && request.extensions().get::<Provisional>().is_none()
+        && request.extensions().get::<Cleared>().is_none()
 }
 
 /// Returns whether the RPC's service goes on checking who the caller is.

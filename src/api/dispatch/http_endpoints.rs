@@ -1,6 +1,7 @@
 //! Plain HTTP requests. This module serves `/version`, `/health`, `/livez`, `/readyz`, `/metrics`
 //! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
 
+use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::{InFlight, too_many_requests};
 use crate::api::admission::metrics_access;
 use crate::api::connection::port_kinds;
@@ -11,6 +12,7 @@ use crate::api::dispatch::{Front, web_pages};
 use crate::api::gateway;
 use crate::api::health_checks;
 use crate::api::health_checks::Query;
+use crate::api::monitoring::certificates;
 use crate::api::monitoring::{keyspace_series, metrics};
 use crate::member::NodeHandle;
 use crate::telemetry::metrics::Page;
@@ -123,7 +125,13 @@ fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
 
 pub async fn answer_json(front: Front, request: Request<Body>) -> Response<Body> {
     let provisional = request.extensions().get::<Provisional>().cloned();
+    let certificate = request.extensions().get::<CertificateName>().cloned();
+    let certificate = certificate.filter(|_| !web_pages::is_from_any_page(front.http(), &request));
+
     let rpc = |mut request: Request<Body>, in_flight| {
+        if let Some(certificate) = certificate {
+            request.extensions_mut().insert(certificate);
+        }
         if let Some(provisional) = &provisional {
             request.extensions_mut().insert(provisional.clone());
         }
@@ -154,6 +162,7 @@ async fn page(front: &Front, request: &Parts, serves: Serves) -> Response<Body> 
 
             let mut page = Page::new();
             metrics::keyspaces(&mut page, node);
+            certificates::write(&mut page, node, &front.0.setup.tls);
             // Only the default keyspace exposes member-wide metrics.
             if node.is_default() {
                 metrics::node(&mut page, node);

@@ -95,7 +95,9 @@ impl Services {
             if rpc.kind == Kind::BidiStream {
                 return Ok(self.open_stream_elsewhere(rpc, request, in_flight).await);
             }
-            if let Some(response) = self.forward(host, rpc, &mut request, &peeked).await? {
+            if let Some(response) =
+                self.forward(host, rpc, &mut request, &peeked, in_flight.as_ref()).await?
+            {
                 return Ok(response);
             }
         } else if let Some(outage) = outage.filter(|_| needs_quorum && !peeked.is_health_probe()) {
@@ -194,8 +196,9 @@ impl Services {
         in_flight: Option<InFlight>,
     ) -> Response<Body> {
         let is_provisional = request.extensions().get::<Provisional>().is_some();
-        let detour = (rpc.may_be_repeatable() && !is_provisional)
-            .then(|| Detour::new(self.destination.clone(), rpc, &request));
+        let detour = (rpc.may_be_repeatable() && !is_provisional).then(|| {
+            Detour::new(self.destination.clone(), rpc, &request).of_client(in_flight.as_ref())
+        });
         let here = self.call_here(rpc, request, in_flight);
         let Some(detour) = detour else { return here.await };
 
@@ -234,8 +237,9 @@ impl Services {
         rpc: &'static Rpc,
         request: &mut Request<Body>,
         peeked: &Peeked,
+        in_flight: Option<&InFlight>,
     ) -> Result<Option<Response<Body>>, Status> {
-        let detour = Detour::new(self.destination.clone(), rpc, request);
+        let detour = Detour::new(self.destination.clone(), rpc, request).of_client(in_flight);
         let copy = peeked.body();
         let is_kept = copy.is_some();
 

@@ -108,13 +108,15 @@ impl Front {
     ) -> ResponseFuture {
         let (node, counters) = (self.node(), &self.0.setup.counters);
         let is_rpc = is_grpc(&request) && via.serves.grpc();
-        let in_flight = InFlight::new(&via.load, counters);
+        let in_flight = InFlight::from_source(via.source.clone(), &via.load, counters);
         if in_flight.is_over_limit() {
             return ResponseFuture::of(std::future::ready(refusal(is_rpc, &too_many_requests())));
         }
 
         let cluster = node.cluster_state();
         let listed = cluster.catalogue.find(name);
+        // This lists the connection under the keyspace here too. The host counts its requests.
+        via.source.as_ref().zip(listed).inspect(|(source, group)| _ = source.client(*group, ""));
         let group = listed.filter(|_| hop == Hop::ToHost);
         let rpc = movable_rpc(&request, via);
         let mut request =

@@ -11,6 +11,7 @@ use crate::api::monitoring::traces::Open;
 use crate::api::responses::large_response::LargeBodySlot;
 use crate::api::rpc_table;
 use crate::api::rpc_table::{KEEP_ALIVE, RPCS};
+use crate::member::clients::Client;
 use crate::member::time_slice::TIME_SLICE;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
@@ -18,6 +19,7 @@ use quorate_engine::io::{BoxFuture, Mono, yield_now};
 use quorate_kv::types::ApiError;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::body::Body as TonicBody;
@@ -29,12 +31,17 @@ use tonic::{Code, Status};
 pub(super) struct Call {
     pub rpc: usize,
     pub front: Front,
+    pub in_flight: Option<InFlight>,
     pub began: Mono,
     pub span: Option<Open>,
     pub is_finished: bool,
 }
 
 impl Call {
+    fn client(&self) -> Option<&Arc<Client>> {
+        self.in_flight.as_ref()?.client()
+    }
+
     fn end(&mut self, code: Code) {
         if !self.is_finished {
             self.is_finished = true;
@@ -50,7 +57,9 @@ impl Call {
             let rpc = &RPCS[self.rpc];
             // Lock and Campaign are meant to block, so they are not logged as slow requests.
             if rpc.kind == rpc_table::Kind::Unary && rpc.path.starts_with("/etcdserverpb.") {
-                node.logger().request(rpc.path, took);
+                let author = self.client().map(|client| &client.author);
+                let key = self.in_flight.as_ref().and_then(InFlight::key);
+                node.logger().request((node.group(), author), rpc.path, took, key);
             }
             if let Some(span) = self.span.take() {
                 span.end(code);
@@ -241,7 +250,7 @@ impl CountedBody {
                 paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
                 let node = call.front.node();
-                Some(node.sleep_until(node.pace_bytes(data.len() as u64)?))
+                Some(node.sleep_until(node.pace_bytes(call.client(), data.len() as u64)?))
             });
             match wait {
                 Some(wait) => self.delayed = Some((Some(frame), wait)),
@@ -255,6 +264,10 @@ impl CountedBody {
     fn count(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
         let is_first = !std::mem::replace(&mut self.has_started, true);
         let len = frame.data_ref().map_or(0, Bytes::len);
+        if let Some(call) = self.call.as_ref().filter(|_| len > 0) {
+            call.client().inspect(|client| client.count(call.front.node().now(), 0, len as u64));
+        }
+
         let Some(in_flight) = self.in_flight.as_ref().filter(|_| len >= LARGE_BYTES) else {
             return frame;
         };

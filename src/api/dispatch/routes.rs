@@ -1,5 +1,6 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
+use super::clearance::Cleared;
 use super::http_endpoints as pages;
 use super::provisional::Provisional;
 use super::remote::certificate_in;
@@ -19,10 +20,17 @@ use crate::api::routing::refusal::{is_grpc, refusal};
 use crate::api::rpc_table::{self, Access, RPCS};
 use crate::api::{errors, gateway};
 use crate::member::Outage;
+use crate::member::clients::OpenConnection;
+use crate::member::logins::Login;
+use core::net::SocketAddr;
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
+use quorate_engine::io::sockets::Origin;
+use quorate_engine::tls::stream::CertificateSummary;
 use quorate_engine::transport::Tunnel;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
+use quorate_etcd_api::proto::quorate::ClientCertificate;
+use quorate_kv::types::audit::{AdminChange, shortened};
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -72,11 +80,35 @@ impl RequestHandler for Front {
         via: &ConnectionInfo,
     ) -> ResponseFuture {
         if !via.is_relayed {
+            if let Some(source) = &via.source {
+                let agent = || request.headers().get(http::header::USER_AGENT);
+                source.connection.note_user_agent(|| agent().map_or(&[], |it| it.as_bytes()));
+            }
             return self.enter(request, via);
         }
 
-        let via = forwarding::read_origin_headers(request.headers(), via);
+        let via = forwarding::read_origin_headers(self.node(), request.headers(), via);
         self.enter_keyspace(via.keyspace.clone(), request, &via)
+    }
+
+    fn connect(
+        &self,
+        from: Origin,
+        certificate: Option<&CertificateSummary>,
+    ) -> Option<OpenConnection> {
+        // A socket for both protocols shows an IPv4 client under an IPv6 address.
+        let address = match from {
+            Origin::Tcp(it) => SocketAddr::new(it.ip().to_canonical(), it.port()).to_string(),
+            Origin::Unix => String::new(),
+        };
+        let certificate = certificate.map(|it| ClientCertificate {
+            name: shortened(&it.common_name),
+            issuer: shortened(&it.issuer),
+            serial: shortened(&it.serial),
+            not_before: it.not_before,
+            not_after: it.not_after,
+        });
+        Some(self.0.node.open_connection(address, certificate))
     }
 
     fn responds_in_lines(&self, path: &str) -> bool {
@@ -212,16 +244,42 @@ impl Front {
             } else if !is_keyspace_name(&name) {
                 return refusal(true, &ApiError::KeyspaceNotFound.into());
             }
-            let right = match admit(node, options, Access::AdminNow, &credentials).await {
-                Ok(login) => StreamRight::new(node, login, Right::Admin),
+            let login = match admit(node, options, Access::AdminNow, &credentials).await {
+                Ok(login) => login,
                 Err(status) => return refusal(true, &status),
             };
+            if let Err(error) = front.admit_administrator(&name, login.as_ref(), &mut via).await {
+                return refusal(true, &error.into());
+            }
+            let right = StreamRight::new(node, login, Right::Admin);
             drop(in_flight);
 
             let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
             let response = front.route(name, request, &via);
             end_with_right(right, rpc, async { response.await.map(TonicBody::new) }).await
         })
+    }
+
+    /// Marks a request as an administrator's. The first one of a connection to the keyspace `name` is
+    /// recorded, because a read leaves no other trace.
+    async fn admit_administrator(
+        &self,
+        name: &str,
+        login: Option<&Login>,
+        via: &mut ConnectionInfo,
+    ) -> Result<(), ApiError> {
+        let node = self.node();
+        let Some(source) = &mut via.source else { return Ok(()) };
+        let user = login.map_or("", |login| &login.caller.user);
+
+        let group = node.cluster_state().catalogue.find(name);
+        if group.is_some_and(|group| !source.connection.has_administered(group)) {
+            let change = AdminChange::new("keyspace access", name, "", AdminChange::DONE);
+            node.for_client(Some(source.client(GroupId::ROOT, user))).record(change).await?;
+        }
+
+        source.administrator = Some(user.into());
+        Ok(())
     }
 
     /// Waits for the keyspace `name` to become available, and then routes the request. If `evicted`
@@ -307,9 +365,14 @@ impl Front {
         via: &ConnectionInfo,
     ) -> ResponseFuture {
         let counters = &self.0.setup.counters;
-        let in_flight = InFlight::new(&via.load, counters).with_headers(request.headers());
+        let in_flight = InFlight::from_source(via.source.clone(), &via.load, counters)
+            .with_headers(request.headers());
         if let Some(name) = certificate_in(self.0.keyspace.as_deref(), via) {
             request.extensions_mut().insert(name);
+        }
+        if via.hop == Some(Hop::Survey) {
+            request.extensions_mut().insert(Hop::Survey);
+            request.extensions_mut().insert(Cleared);
         }
         if via.hop == Some(Hop::Detour) {
             request.extensions_mut().insert(Hop::Detour);

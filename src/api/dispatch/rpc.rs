@@ -19,14 +19,14 @@ use crate::api::routing::detour::Detour;
 use crate::api::routing::forwarding::{self, Hop};
 use crate::api::rpc_table;
 use crate::api::rpc_table::{RPCS, Rpc};
-use crate::api::services::grpc_health::HealthService;
+use crate::api::services::access::KeyspaceAccess;
 use crate::member::logins::Login;
 use crate::migration;
+use futures_util::FutureExt as _;
 use quorate_engine::io::BoxFuture;
 use quorate_etcd_api::grpc::headers;
 use quorate_etcd_api::grpc::server::Incoming;
 use quorate_etcd_api::grpc::txn_size::TxnOpsMax;
-use quorate_etcd_api::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
 use quorate_kv::types::ApiError;
 use std::sync::Arc;
 use tonic::Status;
@@ -60,7 +60,7 @@ impl Front {
                 services.node.note_client(began);
             }
 
-            Call { rpc, front, began, span, is_finished: false }
+            Call { rpc, front, in_flight: in_flight.clone(), began, span, is_finished: false }
         });
 
         let deadline = Deadline::of(request.headers(), self);
@@ -245,29 +245,39 @@ impl Services {
             return status.into_http();
         }
 
-        let mut is_paced = rpc.is_rate_limited();
-        // Skip authentication here for a bidirectional stream, because its service authenticates
-        // each message.
-        let is_bidi = rpc.kind == rpc_table::Kind::BidiStream;
         let access = match request.extensions().get::<Cleared>() {
             Some(_) => rpc_table::Access::Open,
             None => rpc.access,
         };
-        if self.node.auth_enabled() && access != rpc_table::Access::Open && !is_bidi {
-            let credentials = Credentials::of(request.headers(), request.extensions());
-            match authentication::admit(&self.node, &self.setup.options, rpc.access, &credentials)
-                .await
-            {
-                Ok(Some(user)) => drop(request.extensions_mut().insert(user)),
-                // The request has no credentials and will be rejected later. Do not let it use up
-                // the keyspace's rate limit.
-                Ok(None) => is_paced = false,
-                Err(status) => return status.into_http(),
+        let is_checked = self.node.auth_enabled() && access != rpc_table::Access::Open;
+        let login = match rpc.kind {
+            _ if !is_checked => Ok(None),
+            // The service of a bidirectional stream authenticates each message.
+            rpc_table::Kind::BidiStream => {
+                Ok(self.known_login(&Credentials::of(request.headers(), request.extensions())))
             }
-        }
+            _ => {
+                let credentials = Credentials::of(request.headers(), request.extensions());
+                authentication::admit(&self.node, &self.setup.options, access, &credentials).await
+            }
+        };
 
-        if is_paced && let Err(error) = self.node.pace_request().await {
+        // A refused request is load too.
+        let user = login.iter().flatten().next().map_or("", |login| &login.caller.user);
+        let client = in_flight.as_ref().and_then(|it| it.attribute(&self.node, user));
+        let node = KeyspaceAccess::from(self.node.for_client(client.cloned()));
+        let login = match login {
+            Ok(login) => login.filter(|_| rpc.kind != rpc_table::Kind::BidiStream),
+            Err(status) => return status.into_http(),
+        };
+
+        // A request without credentials will be rejected later, and must not use up the keyspace's rate.
+        let is_paced = rpc.is_rate_limited() && (login.is_some() || !is_checked);
+        if is_paced && let Err(error) = node.pace_request().await {
             return Status::from(error).into_http();
+        }
+        if let Some(login) = login {
+            request.extensions_mut().insert(login);
         }
 
         let method = rpc.method();
@@ -276,10 +286,8 @@ impl Services {
             request.extensions_mut().insert(TxnOpsMax(self.node.limits().txn_ops_max));
         }
 
-        // These RPCs wait for their connection's turn, to hash a password or for a long read.
-        let hashes_password = matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword");
-        let reads_ranges = matches!(method, "Range" | "RangeStream" | "DeleteRange" | "Txn");
-        if (hashes_password || reads_ranges)
+        // These RPCs wait for their connection's turn to hash a password.
+        if matches!(method, "Authenticate" | "UserAdd" | "UserChangePassword")
             && let Some(in_flight) = &in_flight
         {
             request.extensions_mut().insert(in_flight.clone());
@@ -299,48 +307,20 @@ impl Services {
         let login = has_level.then(|| request.extensions().get::<Login>().cloned()).flatten();
         let meter = |bytes| -> Result<(), Status> {
             authentication::check_access(&self.node, access, login.as_ref())?;
+            client.inspect(|client| client.count(self.node.now(), 0, bytes as u64));
+            self.node.charge_own_limits(client.filter(|_| is_paced), bytes as u64);
             in_flight.as_ref().map_or(Ok(()), |held| held.admit_message(bytes))
         };
 
         let call = Incoming { request, message_bytes_max };
-        match rpc.service() {
-            "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call, &meter).await,
-            "etcdserverpb.Watch" => {
-                pb::watch_server::serve(&self.watch, method, call, &meter).await
-            }
-            "etcdserverpb.Lease" => {
-                pb::lease_server::serve(&self.lease, method, call, &meter).await
-            }
-            "etcdserverpb.Cluster" => {
-                pb::cluster_server::serve(&self.cluster, method, call, &meter).await
-            }
-            "etcdserverpb.Maintenance" => {
-                pb::maintenance_server::serve(&self.maintenance, method, call, &meter).await
-            }
-            "etcdserverpb.Auth" => pb::auth_server::serve(&self.auth, method, call, &meter).await,
-            "v3lockpb.Lock" => v3lockpb::lock_server::serve(&self.lock, method, call, &meter).await,
-            "v3electionpb.Election" => {
-                v3electionpb::election_server::serve(&self.election, method, call, &meter).await
-            }
-            "grpc.health.v1.Health" => {
-                healthpb::health_server::serve(&HealthService, method, call, &meter).await
-            }
-            "quorate.Keyspaces" => {
-                quorate::keyspaces_server::serve(&self.keyspaces, method, call, &meter).await
-            }
-            "quorate.Migration" => {
-                quorate::migration_server::serve(&self.keyspaces, method, call, &meter).await
-            }
-            "quorate.Storage" => {
-                quorate::storage_server::serve(&self.storage, method, call, &meter).await
-            }
-            "quorate.Members" => {
-                quorate::members_server::serve(&self.cluster, method, call, &meter).await
-            }
-            "quorate.Upgrade" => {
-                quorate::upgrade_server::serve(&self.upgrade, method, call, &meter).await
-            }
-            other => unreachable!("{other} is listed in RPCS and has no service"),
+        self.serve(rpc, node, call, in_flight.clone(), &meter).await
+    }
+
+    /// Returns the login of a stream, if this member can tell it at once. It only names the client.
+    fn known_login(&self, credentials: &Credentials) -> Option<Login> {
+        if self.node.has_migration() || credentials.are_ahead_of(&self.node) {
+            return None;
         }
+        credentials.login(&self.node, &self.setup.options).now_or_never()?.ok()?
     }
 }

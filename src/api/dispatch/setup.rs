@@ -6,6 +6,7 @@ use crate::api::monitoring::traces::Tracer;
 use crate::api::relay_channels::Relay;
 use crate::api::routing::naming::Naming;
 use crate::api::rpc_table::Counters;
+use quorate_engine::tls::{Port, TlsContext};
 use std::sync::Arc;
 
 /// The configuration and state that all keyspaces share on one client thread.
@@ -20,6 +21,8 @@ pub struct Setup {
     /// Whether the client ports with TLS admit only clients that have a certificate.
     pub clients_need_certificates: bool,
     pub traces: Option<Tracer>,
+    /// The member's TLS contexts, for the expiry of their certificates.
+    pub tls: Vec<(Port, Arc<TlsContext>)>,
     pub relay: Arc<Relay>,
 }
 
@@ -39,6 +42,7 @@ impl Setup {
             naming,
             clients_need_certificates: false,
             traces: None,
+            tls: Vec::new(),
             relay: Arc::default(),
         }
     }

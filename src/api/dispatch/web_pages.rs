@@ -141,6 +141,15 @@ impl Page {
     }
 }
 
+/// Returns whether the request may have passed `check` only because `--cors` is `*`. A browser presents
+/// its certificate for any page, so that must not log the page in.
+pub(super) fn is_from_any_page<B>(options: &HttpOptions, request: &Request<B>) -> bool {
+    let Some(origin) = request.headers().get(header::ORIGIN) else { return false };
+    let is_own = request.headers().get("sec-fetch-site").is_some_and(|it| it == "same-origin");
+    let is_listed = options.origins.iter().any(|it| origin == it.as_str() && it != ANY);
+    options.origins.iter().any(|it| it == ANY) && !is_own && !is_listed
+}
+
 /// Returns the `Access-Control-Allow-Origin` value for a request that has passed `check`.
 pub(super) fn allowed_origin(options: &HttpOptions, headers: &HeaderMap) -> Option<HeaderValue> {
     match options.origins.iter().any(|it| it == ANY) {

@@ -110,8 +110,7 @@ pub(super) async fn call_rpc<F: Future<Output = Response<TonicBody>>>(
 /// needs no prefix.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// Builds the gRPC request. The client request's extensions are not copied, so a client certificate
-/// does not identify a user through the gateway.
+/// Builds the gRPC request, without the extensions of the client's.
 fn grpc_request(route: &Route, client_headers: &HeaderMap, body: TonicBody) -> Request<TonicBody> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;

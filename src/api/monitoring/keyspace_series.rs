@@ -23,6 +23,12 @@ pub fn are_withheld(page: &str) -> bool {
     Series::named(page, WITHHELD_METRIC).any(|series| series.value > 0.0)
 }
 
+/// Returns whether a `/metrics` page is that of a named keyspace's own port or host name.
+pub fn is_of_named_keyspace(page: &str) -> bool {
+    let has = |name| Series::named(page, name).next().is_some();
+    has(WITHHELD_METRIC) && !has("etcd_server_has_leader")
+}
+
 fn names_keyspace(label: &str, value: &str) -> bool {
     match label {
         "keyspace" => !["", DEFAULT_KEYSPACE].contains(&value),

@@ -144,7 +144,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     let mut rows: Vec<_> = visible
         .filter_map(|(group, listed)| Some((&listed.keyspace, node.stats(*group)?, *group)))
         .collect();
-    rows.sort_by_key(|(_, stats, _)| Reverse(stats.bytes));
+    rows.sort_by_key(|(_, stats, _)| Reverse((stats.alarms > 0, stats.bytes)));
     rows.truncate(REPORTED_KEYSPACES_MAX);
     type Getter = fn(&KeyspaceInfo, &GroupStats) -> u64;
     let families: [(&str, &str, Getter); 9] = [

@@ -10,6 +10,7 @@ use crate::api::admission::redirect::{is_repeated_elsewhere, refusal};
 use crate::api::admission::require_leader::{is_go_client, needs_leader};
 use crate::api::connection::server::ConnectionInfo;
 use crate::api::rpc_table::Rpc;
+use crate::member::clients::Source;
 use crate::member::logins::Login;
 use crate::member::{NodeHandle, Outage};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
@@ -41,6 +42,7 @@ pub(crate) struct Detour {
     metadata: Vec<(HeaderName, HeaderValue)>,
     /// The user that the client's certificate names.
     certificate: Option<CertificateName>,
+    source: Option<Source>,
     /// The channel to this member's own services, for a stream that may come back.
     loopback: Option<RelayChannel>,
     /// The call's connection, if its client would reopen the stream at another endpoint.
@@ -68,10 +70,17 @@ impl Detour {
             rpc,
             metadata: metadata.map(|(name, value)| (name.clone(), value.clone())).collect(),
             certificate: request.extensions().get().cloned(),
+            source: None,
             loopback: None,
             movable: None,
             has_been_served: false,
         }
+    }
+
+    /// Makes the other member attribute the call to the client that has sent it.
+    pub fn of_client(mut self, in_flight: Option<&InFlight>) -> Detour {
+        self.source = in_flight.and_then(InFlight::source).cloned();
+        self
     }
 
     /// Prepares the detour for a stream, which can move more than once.
@@ -80,7 +89,7 @@ impl Detour {
         self.movable = in_flight.filter(|it| is_movable && it.refusals().is_some()).cloned();
         self.loopback = Some(loopback);
         self.has_been_served = self.outage().is_none();
-        self
+        self.of_client(in_flight)
     }
 
     pub fn node(&self) -> &NodeHandle {
@@ -211,7 +220,10 @@ impl Detour {
             Some(keyspace) => CertificateName(format!("{}@{keyspace}", user.0)),
             None => user.clone(),
         });
-        let via = ConnectionInfo { certificate, ..ConnectionInfo::default() };
+        // This lists the connection under the keyspace here too.
+        let source = self.source.clone().inspect(|source| _ = source.client(self.group(), ""));
+
+        let via = ConnectionInfo { certificate, source, ..ConnectionInfo::default() };
         let mut headers = self.headers();
         let keyspace = keyspace.as_deref().unwrap_or(DEFAULT_KEYSPACE);
         forwarding::write_origin_headers(&mut headers, keyspace, &via);

@@ -3,7 +3,7 @@
 //! ports.
 //!
 //! The receiving member checks permissions. Headers describe the client's original connection: its
-//! keyspace, its certificate and the kind of port. They overwrite any client headers with the same
+//! keyspace, its address, its certificate and the kind of port. They overwrite any client headers with the same
 //! names, and are trusted only on a tunnel. A forwarded write is never retried.
 
 use super::refusal::refusal;
@@ -12,12 +12,15 @@ use crate::api::admission::in_flight_limits::{ConnectionLoad, InFlight};
 use crate::api::connection::server::{ConnectionInfo, Serves};
 use crate::api::relay_channels::{connection_lost_status, unreachable_status};
 use crate::member::NodeHandle;
+use crate::member::clients::Source;
 use crate::member::logins::Voucher;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
+use prost::Message as _;
 use quorate_engine::types::version::ClusterVersion;
+use quorate_etcd_api::proto::quorate::ClientConnection;
 use quorate_kv::types::NodeId;
 use quorate_kv::types::auth::PasswordId;
 use std::pin::Pin;
@@ -32,6 +35,8 @@ pub use crate::api::relay_channels::{Relay, RelayChannel};
 const KEYSPACE: &str = "quorate-via-keyspace";
 const CERTIFICATE: &str = "quorate-via-certificate";
 const PORT: &str = "quorate-via-port";
+const CONNECTION: &str = "quorate-via-connection";
+const ADMINISTRATOR: &str = "quorate-via-administrator";
 const HOP: &str = "quorate-via-hop";
 const VOUCHER: &str = "quorate-via-login";
 pub(crate) const RESUME: &str = "quorate-via-resume";
@@ -42,7 +47,7 @@ const APPLIED: &str = "quorate-via-applied";
 const PORTS: [Serves; 5] =
     [Serves::Everything, Serves::Grpc, Serves::Http, Serves::Status, Serves::Strangers];
 
-fn text(text: &str) -> HeaderValue {
+fn text(text: &(impl AsRef<[u8]> + ?Sized)) -> HeaderValue {
     HeaderValue::try_from(BASE64_STANDARD.encode(text)).expect("it is ASCII")
 }
 
@@ -59,8 +64,15 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         Some(name) => headers.insert(CERTIFICATE, text(&name.0)),
         None => headers.remove(CERTIFICATE),
     };
-    for name in [HOP, VOUCHER, RESUME, BARRIER] {
+    for name in [HOP, VOUCHER, RESUME, BARRIER, CONNECTION, ADMINISTRATOR] {
         headers.remove(name);
+    }
+
+    if let Some(Source { connection, administrator }) = &via.source {
+        headers.insert(CONNECTION, text(&connection.describe().encode_to_vec()));
+        if let Some(name) = administrator {
+            headers.insert(ADMINISTRATOR, text(&**name));
+        }
     }
 
     headers.remove(http::header::HOST);
@@ -74,6 +86,7 @@ pub(crate) fn write_hop(headers: &mut HeaderMap, hop: Hop) {
         Hop::Lookup => headers.insert(HOP, HeaderValue::from_static("lookup")),
         Hop::ToHost => headers.remove(HOP),
         Hop::Detour => headers.insert(HOP, HeaderValue::from_static("detour")),
+        Hop::Survey => headers.insert(HOP, HeaderValue::from_static("survey")),
     };
 }
 
@@ -124,11 +137,19 @@ pub(crate) fn accept(
 
 /// Reconstructs the client's original connection from the headers of a request that arrived through
 /// `tunnel`.
-pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> ConnectionInfo {
+pub fn read_origin_headers(
+    node: &NodeHandle,
+    headers: &HeaderMap,
+    tunnel: &ConnectionInfo,
+) -> ConnectionInfo {
+    // A member of an earlier release would pass on its client's headers of these kinds.
+    let trusts_all = node.cluster_version() >= ClusterVersion::V6;
+
     let text = |name| read_text(headers, name);
     let hop = match headers.get(HOP).map(HeaderValue::as_bytes) {
         Some(b"lookup") => Hop::Lookup,
         Some(b"detour") => Hop::Detour,
+        Some(b"survey") if trusts_all => Hop::Survey,
         _ => Hop::ToHost,
     };
 
@@ -144,8 +165,15 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
         // applied the limits to the client's real connection.
         load: ConnectionLoad::of_forwarded_request().into(),
         hop: Some(hop),
+        source: trusts_all.then(|| read_source(node, headers)).flatten(),
         ..tunnel.clone()
     }
+}
+
+fn read_source(node: &NodeHandle, headers: &HeaderMap) -> Option<Source> {
+    let described = BASE64_STANDARD.decode(headers.get(CONNECTION)?).ok()?;
+    let connection = node.forwarded_connection(ClientConnection::decode(&described[..]).ok()?);
+    Some(Source { connection, administrator: read_text(headers, ADMINISTRATOR).map(Into::into) })
 }
 
 /// Returns whether a request's headers say that another member forwarded it. A client can forge

@@ -7,6 +7,7 @@ use crate::migration::forward::{self, Call, Forwarded};
 use crate::migration::users::{self, Effect};
 use quorate_kv::Response;
 use quorate_kv::mvcc::KeyspaceView;
+use quorate_kv::types::audit::AdminChange;
 use quorate_kv::types::auth::Caller;
 use quorate_kv::types::command::AlarmKind;
 use quorate_kv::types::{ApiError, Command, GroupId, LeaseId};
@@ -49,8 +50,14 @@ fn forwarded(command: &Command) -> Option<Forwarded<'_>> {
         Command::Alarm(_) | Command::Auth(_) | Command::Migration(_) => None,
         // A keyspace with a source refuses these when it applies them.
         Command::LeaseRevoke { .. } | Command::LeaseCheckpoint { .. } | Command::Load(_) => None,
-        Command::SkipRevisions { .. } => None,
+        Command::SkipRevisions { .. } | Command::Audit(_) => None,
         Command::Compressed(_) => unreachable!("a write is compressed only for the own log"),
+    }
+}
+
+impl From<NodeHandle> for KeyspaceAccess {
+    fn from(node: NodeHandle) -> KeyspaceAccess {
+        KeyspaceAccess(node)
     }
 }
 
@@ -126,6 +133,39 @@ impl KeyspaceAccess {
         }
         let access = self.clone();
         self.spawn("forwarded-undo", async move { drop(access.propose_as(caller, command).await) });
+    }
+
+    /// Makes a change of the cluster that the client has asked for, and records it.
+    ///
+    /// The record is proposed first, because the change may cost this member its place or its quorum, and the
+    /// client may leave. A client that repeats a refused change is recorded again only if the outcome differs.
+    pub async fn audited<T>(
+        &self,
+        (action, subject, detail): (&str, &str, &str),
+        change: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let with = |outcome: &str| AdminChange::new(action, subject, detail, outcome);
+        let refusal = self.last_refusal().filter(|refusal| *refusal == with(&refusal.outcome));
+        if refusal.is_none() {
+            self.record_later(with(AdminChange::REQUESTED));
+        }
+
+        let result = change.await;
+        let failure = result.as_ref().err().map(|it| with(&format!("failed: {}", it.message())));
+        if failure != refusal {
+            self.record_later(failure.clone().unwrap_or_else(|| with(AdminChange::DONE)));
+            self.set_last_refusal(failure);
+        }
+        result
+    }
+
+    /// Fails for a keyspace whose history is another cluster's to change.
+    pub fn check_revertible(&self) -> Result<(), Status> {
+        if self.has_source() {
+            let why = "quorate: this keyspace follows another cluster, so revert it there";
+            return Err(Status::failed_precondition(why));
+        }
+        Ok(())
     }
 
     /// Lets the source change its users or roles, and returns its revision. Returns `None` if the caller

@@ -54,12 +54,17 @@ impl ClusterService {
         change: MembershipChange,
     ) -> Result<(Option<Member>, Vec<pb::Member>), Status> {
         let requested = format!("{change:?}");
-        let changed = match (self.node.change_membership(change.clone()).await, change) {
-            (Err(ApiError::Unhealthy), MembershipChange::Remove { id }) => {
-                Err(self.explain_refused_removal(id).await)
+        let (action, subject, detail) = self.describe(&change);
+        let changed = async {
+            match (self.node.change_membership(change.clone()).await, change) {
+                (Err(ApiError::Unhealthy), MembershipChange::Remove { id }) => {
+                    Err(self.explain_refused_removal(id).await)
+                }
+                (changed, _) => changed.map_err(Status::from),
             }
-            (changed, _) => changed.map_err(Status::from),
         };
+
+        let changed = self.node.audited((action, &subject, &detail), changed).await;
         let (member, members) = changed.inspect_err(|error| {
             tracing::warn!(
                 "local-member-id" = %self.node.member_id(),
@@ -69,6 +74,28 @@ impl ClusterService {
             );
         })?;
         Ok((member, members.iter().map(member_to_proto).collect()))
+    }
+
+    /// Returns the action, the subject and the detail under which a change is recorded.
+    fn describe(&self, change: &MembershipChange) -> (&'static str, String, String) {
+        match change {
+            MembershipChange::Add { peer_urls, learner, .. } => {
+                ("member add", peer_urls.join(","), format!("learner={learner}"))
+            }
+            MembershipChange::Remove { id } => ("member remove", self.name(*id), String::new()),
+            MembershipChange::Promote { id } => ("member promote", self.name(*id), String::new()),
+            MembershipChange::UpdatePeerUrls { id, peer_urls } => {
+                ("member update", self.name(*id), peer_urls.join(","))
+            }
+            other => ("member change", String::new(), format!("{other:?}")),
+        }
+    }
+
+    /// Returns a member's ID, followed by its name if it has one.
+    fn name(&self, id: NodeId) -> String {
+        let root = self.node.cluster_state();
+        let name = root.members.get(&id).map_or("", |member| &member.name);
+        format!("{id} {name}").trim_end().to_string()
     }
 
     /// Builds the error for a member removal that the leader has refused. The leader's error has no
@@ -162,7 +189,9 @@ impl Members for ClusterService {
         request: Request<PromoteWhenReadyRequest>,
     ) -> Result<Response<PromoteWhenReadyResponse>, Status> {
         let id = NodeId(request.into_inner().id);
-        self.node.propose_cluster(ClusterCommand::PromoteWhenReady { id }).await?;
+        let command = ClusterCommand::PromoteWhenReady { id };
+        let promote = async { Ok(self.node.propose_cluster(command).await?) };
+        self.node.audited(("member promote", &self.name(id), "when ready"), promote).await?;
         Ok(Response::new(PromoteWhenReadyResponse { header: Some(header(&self.node, 0)) }))
     }
 }

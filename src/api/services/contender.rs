@@ -264,10 +264,11 @@ impl Contender {
 
             // Each deletion wakes only the next contender, however long the queue is. A waiting call
             // counts as one of the keyspace's watchers.
-            let mut own = self.recipe.watch(KeyRange::single(entry.key.clone()), revision + 1)?;
+            let mut own =
+                self.recipe.watch(KeyRange::single(entry.key.clone()), revision + 1).await?;
             own.exempt_from_limit();
             let mut predecessor =
-                self.recipe.watch(KeyRange::single(predecessor.key), revision + 1)?;
+                self.recipe.watch(KeyRange::single(predecessor.key), revision + 1).await?;
             biased_select! {
                 deleted = own.deleted() => deleted?,
                 deleted = predecessor.deleted() => deleted?,
@@ -278,7 +279,7 @@ impl Contender {
     /// Finds out whether another call had taken over the key of `entry` before it was deleted.
     async fn how_lost(&self, entry: &Entry) -> Result<Turn, Status> {
         let key = KeyRange::single(entry.key.clone());
-        let mut history = self.recipe.watch(key, entry.written_revision + 1)?;
+        let mut history = self.recipe.watch(key, entry.written_revision + 1).await?;
         history.exempt_from_limit();
 
         let events = history.next().await?.unwrap_or_default();

@@ -87,6 +87,7 @@ impl Election for ElectionService {
             prefix: prefix_range(&name),
             responses: VecDeque::new(),
             range_watch: None,
+            resumes_after: None,
         };
         if let Some((key, revision)) = resumed {
             observer.resume_after(key, revision);
@@ -127,6 +128,8 @@ struct Observer {
     responses: VecDeque<pb::LeaderResponse>,
     /// A watch on the current leader's key, if there is a leader.
     range_watch: Option<RangeWatch>,
+    /// The key and revision after which the next step begins to watch.
+    resumes_after: Option<(Bytes, i64)>,
 }
 
 impl Observer {
@@ -145,13 +148,16 @@ impl Observer {
     fn resume_after(&mut self, key: Bytes, revision: i64) {
         self.responses.clear();
         self.range_watch = None;
-        if self.prefix.contains(&key) {
-            self.range_watch =
-                self.recipe.watch(KeyRange::single(key), revision.saturating_add(1)).ok();
-        }
+        self.resumes_after = self.prefix.contains(&key).then_some((key, revision));
     }
 
     async fn step(&mut self) -> Result<(), Status> {
+        if let Some((key, revision)) = self.resumes_after.clone() {
+            let watch = self.recipe.watch(KeyRange::single(key), revision.saturating_add(1));
+            self.range_watch = watch.await.ok();
+            self.resumes_after = None;
+        }
+
         if let Some(range_watch) = &mut self.range_watch {
             let Some(events) = range_watch.next().await? else {
                 self.range_watch = None;
@@ -173,14 +179,14 @@ impl Observer {
         let (owner, revision) = match owner {
             Some(owner) => (owner, revision),
             None => {
-                let mut any = self.recipe.watch(self.prefix.clone(), revision)?;
+                let mut any = self.recipe.watch(self.prefix.clone(), revision).await?;
                 let Some(first) = first_put(&mut any).await? else { return Ok(()) };
                 let revision = first.mod_revision;
                 (first, revision)
             }
         };
         let key = KeyRange::single(owner.key.clone());
-        self.range_watch = Some(self.recipe.watch(key, revision + 1)?);
+        self.range_watch = Some(self.recipe.watch(key, revision + 1).await?);
         self.responses.push_back(leader_response(&self.recipe, owner, revision));
         Ok(())
     }

@@ -12,6 +12,7 @@ use crate::api::health_checks::check_probe;
 use crate::api::responses::large_response::{ResponsePlan, forwarded};
 use crate::api::responses::range_reads;
 use crate::api::responses::range_reads::Ranges;
+use bytes::Bytes;
 use quorate_engine::io::Mono;
 use quorate_etcd_api::convert;
 use quorate_etcd_api::proto::etcdserverpb as pb;
@@ -27,13 +28,15 @@ use tonic::{Request, Response, Status};
 
 pub(crate) struct KvService {
     pub node: KeyspaceAccess,
+    /// Ties the request to its connection, whose long reads take turns.
+    pub in_flight: Option<InFlight>,
 }
 
 impl KvService {
     /// Proposes a command and waits until it is applied. Returns the response header, the command's
     /// reply, and any range reads that were postponed during apply. The caller must run those reads
     /// to complete the reply.
-    async fn write(
+    pub(super) async fn write(
         &self,
         caller: Option<Caller>,
         command: Command,
@@ -46,11 +49,10 @@ impl KvService {
         let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();
         Ok((header(&self.node, done.revision), done.reply, late.map_err(after_write)?))
     }
-}
 
-/// Returns what ties a request to its connection, whose long reads take turns.
-fn client_of<T>(request: &mut Request<T>) -> Option<InFlight> {
-    request.extensions_mut().remove()
+    fn note_key(&self, key: &Bytes) {
+        self.in_flight.as_ref().inspect(|in_flight| in_flight.note_key(key));
+    }
 }
 
 /// Returns whether a read-only transaction may skip the read barrier, which requires every range in
@@ -70,7 +72,8 @@ struct Timed<'a> {
 impl Drop for Timed<'_> {
     fn drop(&mut self) {
         let took = self.node.now() - self.began;
-        self.node.logger().read("read-only range ", took, || summary::read(&self.request));
+        let who = (self.node.group(), self.node.client().map(|client| &client.author));
+        self.node.logger().read(who, "read-only range ", took, || summary::read(&self.request));
     }
 }
 
@@ -78,9 +81,8 @@ impl Drop for Timed<'_> {
 impl Kv for KvService {
     async fn range(
         &self,
-        mut request: Request<pb::RangeRequest>,
+        request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         if self.node.is_restricted_learner() && !request.get_ref().serializable {
             let version = request.metadata().get("client-api-version");
@@ -89,13 +91,16 @@ impl Kv for KvService {
 
         check_probe(&self.node, request.get_ref())?;
         let request = convert::range_from_proto(request.into_inner())?;
+        self.note_key(&request.range.key);
         let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
 
         let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
 
         let header = Some(header(&self.node, view.revision()));
-        match range_reads::ranges(&self.node, client.as_ref(), vec![view.read(request)?]).await? {
+        match range_reads::ranges(&self.node, self.in_flight.as_ref(), vec![view.read(request)?])
+            .await?
+        {
             Ranges::Buffered(replies) => {
                 let reply = replies.into_iter().next().expect("an answer for each range");
                 Ok(Response::new(convert::range_reply_to_proto(header, reply)))
@@ -109,9 +114,8 @@ impl Kv for KvService {
 
     async fn range_stream(
         &self,
-        mut request: Request<pb::RangeRequest>,
+        request: Request<pb::RangeRequest>,
     ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
-        let client = client_of(&mut request);
         let login = caller_of(&request);
         let request = range_stream::check(request.into_inner())?;
         let view = self.node.view(Read::Keys { serializable: request.serializable }).await?;
@@ -119,7 +123,11 @@ impl Kv for KvService {
 
         let right = StreamRight::new(&self.node, login, Right::Read(request.range.clone()));
         let read = view.read(request)?;
-        Ok(Response::new(right.guard(range_stream::stream(&self.node, client, read))))
+        Ok(Response::new(right.guard(range_stream::stream(
+            &self.node,
+            self.in_flight.clone(),
+            read,
+        ))))
     }
 
     async fn put(
@@ -128,6 +136,7 @@ impl Kv for KvService {
     ) -> Result<Response<pb::PutResponse>, Status> {
         let caller = caller_of(&request).map(Caller::from);
         let put = convert::put_from_proto(request.into_inner())?;
+        self.note_key(&put.key);
         let (header, reply, _) = self.write(caller, Command::Put(put)).await?;
         let Reply::Put(reply) = reply else { unexpected(&reply) };
         Ok(Response::new(convert::put_reply_to_proto(Some(header), reply)))
@@ -135,15 +144,18 @@ impl Kv for KvService {
 
     async fn delete_range(
         &self,
-        mut request: Request<pb::DeleteRangeRequest>,
+        request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         let delete = convert::delete_from_proto(request.into_inner())?;
+        self.note_key(&delete.range.key);
         let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
         let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
 
-        match range_reads::ranges(&self.node, client.as_ref(), late).await.map_err(after_write)? {
+        match range_reads::ranges(&self.node, self.in_flight.as_ref(), late)
+            .await
+            .map_err(after_write)?
+        {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::delete_reply_to_proto(Some(header), reply))
@@ -157,13 +169,13 @@ impl Kv for KvService {
 
     async fn txn(
         &self,
-        mut request: Request<pb::TxnRequest>,
+        request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let client = client_of(&mut request);
         let caller = caller_of(&request).map(Caller::from);
         let ops_max = self.node.limits().txn_ops_max;
         let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
         mvcc::check_txn(&txn, ops_max)?;
+        txn.compare.first().inspect(|compare| self.note_key(&compare.range.key));
 
         let is_read_only = mvcc::is_read_only(&txn);
         let (header, mut reply, late) = if is_read_only {
@@ -172,7 +184,7 @@ impl Kv for KvService {
                 .map_err(|error| self.node.read_failed(error))?;
             let header = header(&self.node, view.revision());
             let (reply, late) =
-                range_reads::txn(&self.node, client.as_ref(), view.read_txn(txn)).await?;
+                range_reads::txn(&self.node, self.in_flight.as_ref(), view.read_txn(txn)).await?;
             (header, reply, late)
         } else {
             let (header, reply, late) = self.write(caller, Command::Txn(txn)).await?;
@@ -181,7 +193,10 @@ impl Kv for KvService {
         };
 
         let to_status = if is_read_only { Status::from } else { after_write };
-        match range_reads::ranges(&self.node, client.as_ref(), late).await.map_err(to_status)? {
+        match range_reads::ranges(&self.node, self.in_flight.as_ref(), late)
+            .await
+            .map_err(to_status)?
+        {
             Ranges::Buffered(ranges) => {
                 reply.fill(&mut ranges.into_iter());
                 forwarded(&self.node, convert::txn_reply_to_proto(header, reply))

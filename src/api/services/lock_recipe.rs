@@ -221,12 +221,12 @@ impl Recipe {
     }
 
     /// Watches `range` from revision `start`, for as long as the caller may read it.
-    pub fn watch(&self, range: KeyRange, start: i64) -> Result<RangeWatch, Status> {
+    pub async fn watch(&self, range: KeyRange, start: i64) -> Result<RangeWatch, Status> {
         let mut right =
             StreamRight::new(&self.node, self.caller.clone(), Right::Read(range.clone()));
         right.check().map_err(unknown)?;
 
-        self.node.check_watchers()?;
+        self.node.check_watchers().await?;
         let stream = self.node.open_watch().map_err(unknown)?;
         stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
         Ok(RangeWatch { stream, right, large: None })

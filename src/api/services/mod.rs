@@ -1,7 +1,9 @@
 //! The gRPC services, one file or folder each.
 
 pub(crate) mod access;
+pub(crate) mod audit;
 pub mod auth;
+pub(crate) mod clients;
 pub mod cluster;
 pub mod common;
 mod contender;

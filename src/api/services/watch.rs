@@ -70,6 +70,17 @@ impl WatchService {
         let node = KeyspaceAccess::new(&node);
         WatchService { node, options, fragment_bytes_max, counters, encodings: Arc::default() }
     }
+
+    /// Returns the service for the stream of the client of `node`.
+    pub(crate) fn for_client(&self, node: KeyspaceAccess) -> WatchService {
+        WatchService {
+            node,
+            options: self.options.clone(),
+            fragment_bytes_max: self.fragment_bytes_max,
+            counters: self.counters.clone(),
+            encodings: self.encodings.clone(),
+        }
+    }
 }
 
 #[async_trait]
@@ -185,7 +196,7 @@ impl Session {
                 let responses = std::mem::take(&mut self.responses);
                 let bytes: usize = responses.iter().map(|response| response.events.len()).sum();
                 if bytes > 0
-                    && let Some(at) = self.node.pace_bytes(bytes as u64)
+                    && let Some(at) = self.node.pace_bytes(self.node.client(), bytes as u64)
                 {
                     self.node.sleep_until(at).await;
                 }
@@ -236,6 +247,7 @@ impl Session {
             match step {
                 Step::ClientRequest(Ok(Some(request))) => {
                     self.counters.received(WATCH);
+                    self.node.count_message();
                     self.handle_request(request).await;
                     if self.time_slice.yield_if_over(&self.node).await {
                         // Requests have priority, so a flood of them would hold back all responses.
@@ -287,16 +299,21 @@ impl Session {
     /// Checks the watcher limit and the caller's permission for a new watcher.
     async fn check_new_watcher(&mut self, range: &KeyRange) -> Result<(), ApiError> {
         let node = &self.node;
-        node.check_watchers()?;
         node.check_open_to_all().await?;
-        if !node.auth_enabled() {
-            return Ok(());
-        }
 
-        let login = self.credentials.login(node, &self.options).await?;
-        check_reader(&node.auth(), login.as_ref(), [range])?;
-        self.rights.log_in(login);
-        Ok(())
+        if node.auth_enabled() {
+            let login = self.credentials.login(node, &self.options).await?;
+            check_reader(&node.auth(), login.as_ref(), [range])?;
+
+            // The user was unknown if this member had to catch up for the token.
+            let is_nameless = node.client().is_some_and(|client| client.identity.user.is_empty());
+            if let Some(login) = login.as_ref().filter(|_| is_nameless) {
+                self.node = node.for_user(&login.caller.user).into();
+                self.hub.set_client(self.node.client());
+            }
+            self.rights.log_in(login);
+        }
+        self.node.check_watchers().await
     }
 
     /// Like `check_new_watcher`, but the error is the response to send.
@@ -431,7 +448,7 @@ impl Session {
     async fn send_in_chunks(&mut self, mut events: Box<LargeEvents>) -> Result<(), Status> {
         let chunks = self.chunks.clone().expect("events are buffered otherwise");
         while let Some(chunk) = events.next_chunk().await? {
-            if let Some(at) = self.node.pace_bytes(chunk.len() as u64) {
+            if let Some(at) = self.node.pace_bytes(self.node.client(), chunk.len() as u64) {
                 self.node.sleep_until(at).await;
             }
             chunks.send(chunk).await;

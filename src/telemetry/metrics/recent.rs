@@ -36,6 +36,8 @@ pub struct Recent {
     clock_offsets: BTreeMap<NodeId, Duration>,
     /// The terms in which this member has lately seen a leader, and since when.
     elections: BTreeMap<GroupId, VecDeque<(Term, Mono)>>,
+    /// The groups whose next leader comes from a transfer, and since when.
+    transfers: BTreeMap<GroupId, Mono>,
 }
 
 impl Recent {
@@ -57,7 +59,15 @@ impl Recent {
         self.current.slow += u64::from(took > SLOW_FSYNC);
     }
 
+    pub fn transfer_seen(&mut self, now: Mono, group: GroupId) {
+        self.transfers.insert(group, now);
+    }
+
+    /// Counts an election, unless the leadership was handed over, as in a planned stop.
     pub fn leader_seen(&mut self, now: Mono, group: GroupId, term: Term) {
+        if self.transfers.remove(&group).is_some() {
+            return;
+        }
         let elections = self.elections.entry(group).or_default();
 
         // A follower that was cut off sees the same leader again.
@@ -71,6 +81,7 @@ impl Recent {
     }
 
     fn expire_elections(&mut self, now: Mono) {
+        self.transfers.retain(|_, at| now.since(*at) < ELECTION_EXPIRY);
         self.elections.retain(|_, elections| {
             elections.retain(|(_, at)| now.since(*at) < ELECTION_EXPIRY);
             !elections.is_empty()
@@ -91,7 +102,7 @@ impl Recent {
 
         let name = "quorate_server_recent_elections";
         let help = "Number of elections that this member has seen succeed in the last ten minutes, \
-                    in the keyspace with the most.";
+                    in the keyspace with the most. Transfers of leadership do not count.";
         let keyspace = name_of(group).unwrap_or_else(|| DEFAULT_KEYSPACE.to_string());
         page.family(name, Type::Gauge, help);
         page.value(name, &[("keyspace", &keyspace)], count as u64);

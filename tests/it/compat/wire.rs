@@ -62,7 +62,8 @@ const RENAMED: [(&str, &str); 12] = [
     ("LoadChunk {", "Piece {"),
 ];
 /// The same, as values print them.
-const RESPELLED: [(&str, &str); 10] = [
+const RESPELLED: [(&str, &str); 11] = [
+    (", origin: None, command", ", command"),
     ("Root(CreateGroup ", "Root(CreateKeyspace "),
     ("Root(GroupLoaded ", "Root(KeyspaceLoaded "),
     ("Root(SetLimits ", "Root(LimitKeyspace "),
@@ -101,6 +102,7 @@ const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 /// decode.
 pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
+        Value::Proposal(proposal) if proposal.origin.is_some() => ClusterVersion::V6,
         Value::Proposal(proposal) => proposal.command.min_version(),
         Value::Node(NodeMessage::Extension(payload)) => lease_message(payload).min_version(),
         Value::Node(message) => message.min_version(),

@@ -52,9 +52,7 @@ const ENTRIES: [Entry; 13] = [
 ];
 const STREAMS: [Entry; 4] = [Watch, JsonWatch, BackupFeed, ForwardedWatch];
 
-const OF_TOKEN: &[Entry] = &[Grpc, Json, Watch, JsonWatch, Snapshot, BackupFeed, Metrics, Console];
-/// As in etcd, a certificate names no user to the JSON gateway.
-const OF_CERTIFICATE: &[Entry] = &[Grpc, Watch, Snapshot, BackupFeed, Metrics];
+const OF_ROOT: &[Entry] = &[Grpc, Json, Watch, JsonWatch, Snapshot, BackupFeed, Metrics, Console];
 const OF_TENANT: &[Entry] = &[Forwarded, ForwardedWatch, KeyspaceListener];
 
 #[derive(Clone, Copy, Debug)]
@@ -268,8 +266,8 @@ fn token_cases() -> Vec<Case> {
         |keyspace, user, loss, opens| Case { keyspace, user, has_certificate: false, loss, opens };
     vec![
         case("default", "nobody", Loss::Nothing, &[][..]),
-        case("default", "ann", Loss::NewPassword, OF_TOKEN),
-        case("default", "bob", Loss::DeletedUser, OF_TOKEN),
+        case("default", "ann", Loss::NewPassword, OF_ROOT),
+        case("default", "bob", Loss::DeletedUser, OF_ROOT),
         case("team", "cid", Loss::NewPassword, OF_TENANT),
     ]
 }
@@ -294,8 +292,8 @@ async fn a_certificate_opens_its_entry_points_until_it_is_taken_away() {
     let case =
         |keyspace, user, loss, opens| Case { keyspace, user, has_certificate: true, loss, opens };
     let cases = [
-        case("default", "ann@corp.example", Loss::RevokedCertificate, OF_CERTIFICATE),
-        case("default", "bob", Loss::DeletedUser, OF_CERTIFICATE),
+        case("default", "ann@corp.example", Loss::RevokedCertificate, OF_ROOT),
+        case("default", "bob", Loss::DeletedUser, OF_ROOT),
         case("team", "cid", Loss::RevokedCertificate, OF_TENANT),
         case("team", "dee", Loss::DeletedUser, OF_TENANT),
     ];

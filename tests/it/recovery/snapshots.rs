@@ -96,7 +96,9 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     here.ctl().ok(&[root, "snapshot", "save", &stock]);
     assert_eq!(utl(&["snapshot", "status", &stock, "--keyspaces"]).stdout, listing);
     let ours = utl(&["snapshot", "status", &stock]).stdout;
-    assert_eq!(here.ctl().ok(&["snapshot", "status", &stock]), ours);
+    // etcdctl 3.4 and 3.5 count rows instead of keys, in the third column.
+    let others = |line: &str| [0, 1, 3].map(|at| line.split(", ").nth(at).unwrap().to_string());
+    assert_eq!(others(&here.ctl().ok(&["snapshot", "status", &stock])), others(&ours));
     here.ctl().ok(&["snapshot", "restore", &stock, "--data-dir", &path(&old, "by-etcdctl")]);
     let names = std::fs::read_dir(here.data_dir.join("member/snap")).expect("a directory");
     assert!(names.flatten().all(|entry| !entry.file_name().to_string_lossy().contains("spool")));

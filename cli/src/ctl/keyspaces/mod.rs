@@ -139,7 +139,7 @@ pub enum Keyspace {
 
 /// Parses a size such as `500MB` or `2GiB`. `K` means 1000 and `Ki` 1024, and the final `B` is
 /// optional.
-fn bytes(text: &str) -> Result<u64, String> {
+pub(super) fn bytes(text: &str) -> Result<u64, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let unit = unit.trim().to_ascii_lowercase();

@@ -19,7 +19,7 @@ use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
-use quorate::backup::{ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
+use quorate::backup::{AuditRows, ChunkSkipper, Image, Snapshot, SnapshotWriter, Source};
 use quorate::continuous::{self, Target};
 use quorate::kv::auth::AuthState;
 use quorate::kv::codec::load::encode_chunk;
@@ -86,8 +86,17 @@ pub struct Origin {
     wal: WalFlags,
 }
 
+/// The size of the audit rows in one request.
+const AUDIT_BYTES: usize = 128 << 10;
+
 /// Yields the chunks of a keyspace, and then `None`.
 type ChunkSource<'a> = Box<dyn FnMut() -> Result<Option<LoadChunk>, RestoreError> + 'a>;
+
+/// What is loaded into a keyspace.
+struct Content<'a> {
+    chunks: ChunkSource<'a>,
+    audit: AuditRows<'a>,
+}
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Failure {
@@ -149,12 +158,14 @@ impl NewKeyspace {
         let (info, replicas) = prepared.settings();
         let settings = Settings::of(info, replicas);
         let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
-        let open_chunks = || -> Result<ChunkSource<'_>, Failure> {
+        let audited = prepared.replay()?;
+        let open_content = || -> Result<Content<'_>, Failure> {
             let mut replay = prepared.replay()?;
-            Ok(Box::new(move || replay.next_chunk(self.bump_revision.unwrap_or(0))))
+            let chunks = Box::new(move || replay.next_chunk(self.bump_revision.unwrap_or(0)));
+            Ok(Content { chunks, audit: audited.audit()? })
         };
 
-        self.create(ctl, &load_inputs, open_chunks, settings).await?;
+        self.create(ctl, &load_inputs, open_content, settings).await?;
         eprint!("{}", describe(report));
         Ok(())
     }
@@ -238,16 +249,17 @@ impl NewKeyspace {
         group: GroupId,
         settings: Settings,
     ) -> CommandResult {
-        let open_chunks = || -> Result<ChunkSource<'_>, Failure> {
+        let open_content = || -> Result<Content<'_>, Failure> {
             let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision.unwrap_or(0))?;
-            Ok(Box::new(move || chunks.next_chunk()))
+            let audit = snapshot.audit(group, self.rev.unwrap_or(i64::MAX))?;
+            Ok(Content { chunks: Box::new(move || chunks.next_chunk()), audit })
         };
 
         // These inputs determine the data to load, so they identify this restore. If the command is
         // killed and rerun with the same inputs, the server resumes the interrupted restore.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        self.create(ctl, &format!("{load_inputs:?}"), open_chunks, settings).await
+        self.create(ctl, &format!("{load_inputs:?}"), open_content, settings).await
     }
 
     /// Creates the keyspace and loads the chunks into it. If it is removed meanwhile, as by another
@@ -256,14 +268,14 @@ impl NewKeyspace {
         &self,
         ctl: &Ctl,
         load_inputs: &str,
-        open_chunks: impl Fn() -> Result<ChunkSource<'a>, Failure>,
+        open_content: impl Fn() -> Result<Content<'a>, Failure>,
         settings: Settings,
     ) -> CommandResult {
         let removed = tonic::Status::from(ApiError::KeyspaceNotFound);
-        match self.try_create(ctl, load_inputs, open_chunks()?, settings.clone()).await {
+        match self.try_create(ctl, load_inputs, open_content()?, settings.clone()).await {
             Err(failure) if failure.text.contains(removed.message()) => {
                 eprintln!("Another command has removed the partly loaded keyspace; starting again");
-                self.try_create(ctl, load_inputs, open_chunks()?, settings).await
+                self.try_create(ctl, load_inputs, open_content()?, settings).await
             }
             done => done,
         }
@@ -276,7 +288,7 @@ impl NewKeyspace {
         &self,
         ctl: &Ctl,
         load_inputs: &str,
-        mut chunks: ChunkSource<'_>,
+        Content { mut chunks, mut audit }: Content<'_>,
         mut settings: Settings,
     ) -> CommandResult {
         let interrupted = interrupted()?;
@@ -299,7 +311,11 @@ impl NewKeyspace {
             copies: replicas,
             ..Default::default()
         };
-        let skipper = ChunkSkipper::new(cluster_version(ctl).await?, self.bump_revision.is_none());
+        let version = cluster_version(ctl).await?;
+        let skipper = ChunkSkipper::new(version, self.bump_revision.is_none());
+        if version < ClusterVersion::V6 {
+            audit = Box::new(std::iter::empty());
+        }
 
         settings.open = self.open;
         if !self.open && credentials::cluster_has_auth(ctl).await? {
@@ -336,7 +352,7 @@ impl NewKeyspace {
 
         let loaded = biased_select! {
             () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
-            loaded = load(ctl, created.clone(), chunks, skipper, &settings) => loaded,
+            loaded = load(ctl, created.clone(), Content { chunks, audit }, skipper, &settings) => loaded,
         };
 
         match loaded {
@@ -373,7 +389,7 @@ async fn cluster_version(ctl: &Ctl) -> Result<ClusterVersion, Failure> {
 async fn load(
     ctl: &Ctl,
     mut keyspace: pb::Keyspace,
-    mut chunks: ChunkSource<'_>,
+    Content { mut chunks, mut audit }: Content<'_>,
     mut skipper: ChunkSkipper,
     settings: &Settings,
 ) -> Result<pb::Keyspace, Failure> {
@@ -387,18 +403,28 @@ async fn load(
         if unsent.is_empty() {
             unsent.extend(chunks()?.into_iter().flat_map(&mut pass));
         }
-        let Some(chunk) = unsent.pop_front() else { break };
+        let Some(chunk) = unsent.front() else { break };
 
-        let mut bytes = BytesMut::new();
-        encode_chunk(&chunk, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;
-        let request = pb::KeyspaceLoadRequest {
+        let mut request = pb::KeyspaceLoadRequest {
             name,
             cluster_id,
-            piece: bytes.freeze(),
             open: settings.open,
             root_password: settings.root_password.clone(),
+            ..Default::default()
         };
+
+        // The audit precedes the last chunk.
+        if chunk.end.is_some() {
+            request.audit = next_rows(&mut audit)?;
+        }
+        let is_last = chunk.end.is_some() && request.audit.is_empty();
+        if request.audit.is_empty() {
+            let mut bytes = BytesMut::new();
+            encode_chunk(chunk, &mut bytes);
+            request.piece = bytes.freeze();
+            unsent.pop_front();
+        }
 
         let until = Instant::now() + ctl.connection.scaled(CHUNK_RETRY_TIMEOUT);
         keyspace = loop {
@@ -407,7 +433,7 @@ async fn load(
                 // opens the keyspace to clients. If they applied earlier, the quota could reject
                 // the data of a source keyspace that was full, and rate limits would slow the
                 // restore down.
-                if chunk.end.is_some() {
+                if is_last {
                     settings.apply(ctl, &request.name).await?;
                 }
                 client.load(request.clone()).await
@@ -425,6 +451,17 @@ async fn load(
         progress.add(request.piece.len() as u64);
     }
     Ok(keyspace)
+}
+
+fn next_rows(audit: &mut AuditRows<'_>) -> Result<Vec<pb::KeyspaceRow>, RestoreError> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while bytes < AUDIT_BYTES
+        && let Some((key, value)) = audit.next().transpose()?
+    {
+        bytes += key.len() + value.len();
+        rows.push(pb::KeyspaceRow { key, value });
+    }
+    Ok(rows)
 }
 
 fn is_final(status: &tonic::Status) -> bool {

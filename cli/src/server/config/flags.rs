@@ -378,6 +378,9 @@ fn add_env(
             continue;
         };
         if given_names.contains(name) {
+            if find(name).is_some_and(|flag| raw_flags.given(flag.name) == value.to_str()) {
+                continue;
+            }
             raw_flags.problems.push(format!(
                 "conflicting environment variable \"{variable}\" is shadowed by corresponding \
                  command-line flag (either unset environment variable or disable flag)"

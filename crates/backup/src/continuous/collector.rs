@@ -51,13 +51,14 @@ impl<'a> Collector<'a> {
             for record in segment.records {
                 // If two backup processes ran concurrently, a revision may be recorded twice. Skip
                 // duplicates by accepting only each keyspace's next revision.
-                if let Some(Entry::Change(change)) = record.entry
+                if let Some(Entry::Change(mut change)) = record.entry
                     && let Some((part, reached)) =
                         self.wanted.get_mut(&(record.keyspace, change.chain))
                     && change.revision == *reached + 1
                     && change.revision <= self.parts[*part].target.revision
                 {
                     *reached += 1;
+                    self.parts[*part].audit.take_origin(&mut change);
                     batches.entry(*part).or_default().push(change);
                 }
             }

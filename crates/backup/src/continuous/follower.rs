@@ -199,12 +199,17 @@ impl Destination for Follower<'_> {
         changes.bytes + changes.count() * size_of::<Event>() <= 128 << 20
     }
 
-    fn accept(&self, changes: Changes, leases: BTreeMap<i64, i64>) {
+    fn keeps_origins(&self) -> bool {
+        true
+    }
+
+    fn accept(&self, mut changes: Changes, leases: BTreeMap<i64, i64>) {
         let revision = changes.revision;
+        let origin = changes.origin.take().map(Box::new);
         let events = changes.into_events().collect();
 
         self.update(|progress| {
-            let change = Change { chain: progress.chain, revision, events, leases };
+            let change = Change { chain: progress.chain, revision, events, leases, origin };
             progress.digest = progress.digest.wrapping_add(change.digest());
             let entry = Entry::Change(change);
             self.shared.journal(|journal, now| journal.record(self.id, entry, now));
@@ -288,8 +293,16 @@ impl Follower<'_> {
                 known.leases = progress.position.leases.clone();
             });
 
-            let probe = self.source.probe(&known).await?;
+            let newest_event = shared.journal(|journal, _| {
+                journal.state.keyspaces.get(&self.id).map_or(0, KeyspaceState::newest_event)
+            });
+            known.event = Some(newest_event);
+
+            let mut probe = self.source.probe(&known).await?;
             self.check_identity(&probe)?;
+            if known.details {
+                probe.events.extend(self.source.unprobed_events(newest_event).await?);
+            }
 
             let catalogue = if has_catalogue { self.source.catalogue().await? } else { None };
             let settings = |keyspace: &Keyspace| (keyspace.cluster_id, Settings::of(keyspace));
@@ -321,7 +334,8 @@ impl Follower<'_> {
             // Until the chain has a base snapshot, nothing can be restored, so the poll is not
             // recorded.
             if uploaded.is_some() || self.get(|progress| progress.base.is_some()) {
-                known.applied_index = probe.applied_index;
+                // More events may follow, although the keyspace does not change.
+                known.applied_index = if probe.events.is_empty() { probe.applied_index } else { 0 };
                 known.users_version =
                     probe.users.as_ref().map_or(known.users_version, |users| users.version);
                 known.leases_digest = probe.leases_digest().unwrap_or(known.leases_digest);
@@ -423,6 +437,7 @@ impl Follower<'_> {
             let live = progress.position.refresh_leases(&mut probe);
             entries.extend(lease_changes(stored, live));
         }
+        entries.extend(probe.events.drain(..).map(|event| Entry::Event(event.into())));
         if !probe.members.is_empty() && probe.members != journal.state.members {
             entries.push(Entry::Members(Members { fingerprints: probe.members }));
         }

@@ -8,6 +8,7 @@ use flate2::write::GzEncoder;
 use prost::{Message, Oneof};
 use quorate_engine::io::yield_now;
 use quorate_etcd_api::proto::mvccpb::{Event, KeyValue};
+use quorate_etcd_api::proto::quorate::{AuditEvent, RevisionOrigin};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
@@ -92,6 +93,9 @@ pub struct KeyspaceState {
     /// Set while the backup of this keyspace is not known to be up to date.
     #[prost(message, optional, tag = "10")]
     pub stall: Option<Stall>,
+    /// The audit events that the base snapshot may lack, and in any case the newest one.
+    #[prost(message, repeated, tag = "11")]
+    pub events: Vec<AuditEvent>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -172,7 +176,7 @@ pub struct Record {
     pub time_ms: u64,
     #[prost(uint64, tag = "2")]
     pub keyspace: u64,
-    #[prost(oneof = "Entry", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Entry", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub entry: Option<Entry>,
 }
 
@@ -199,6 +203,8 @@ pub enum Entry {
     Covered(()),
     #[prost(message, tag = "12")]
     Members(Members),
+    #[prost(message, boxed, tag = "13")]
+    Event(Box<AuditEvent>),
 }
 
 /// The events of one revision.
@@ -213,6 +219,9 @@ pub struct Change {
     /// TTL in seconds, by lease ID, of each lease that first appears in these events.
     #[prost(btree_map = "int64, int64", tag = "4")]
     pub leases: BTreeMap<i64, i64>,
+    /// When and by whom the revision was written, if the server has recorded that.
+    #[prost(message, optional, boxed, tag = "5")]
+    pub origin: Option<Box<RevisionOrigin>>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -9,7 +9,11 @@ use crate::snapshot::{KeyspaceMeta, Replay};
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::io::File;
+use quorate_etcd_api::convert::audit::{event_from_proto, revision_origin_from_proto};
+use quorate_etcd_api::proto::quorate::AuditEvent;
+use quorate_kv::codec::audit::{Run, event_row};
 use quorate_kv::mvcc::Keyspace;
+use quorate_kv::types::audit::{AuditRow, RevisionOrigin};
 use quorate_kv::types::keyspace::keyspace_id;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::{ClusterId, GroupId, KeyspaceInfo, Term};
@@ -45,6 +49,28 @@ pub(super) struct Part {
     /// base snapshot.
     pub extents: Vec<Extent>,
     pub target: KeyspaceMeta,
+    pub audit: LaterAudit,
+}
+
+/// The audit that a base snapshot lacks. It takes a few bytes for each revision.
+#[derive(Default)]
+pub(super) struct LaterAudit {
+    rows: Vec<AuditRow>,
+    open: Run,
+}
+
+impl LaterAudit {
+    pub fn of_events(events: &[AuditEvent]) -> LaterAudit {
+        let rows = events.iter().map(|event| event_row(&event_from_proto(event))).collect();
+        LaterAudit { rows, open: Run::default() }
+    }
+
+    /// Moves the origin of the next revision here.
+    pub fn take_origin(&mut self, change: &mut Change) {
+        let Some(found) = change.origin.take() else { return };
+        let RevisionOrigin { origin, lease, .. } = revision_origin_from_proto(&found);
+        self.rows.extend(self.open.add(change.revision, origin.time_ms, &origin.author, lease));
+    }
 }
 
 #[derive(Clone)]
@@ -134,7 +160,10 @@ impl Prepared {
             versions.into_iter().map(Ok).chain(error)
         });
 
-        Replay::new(base::open(&part.base)?, part.group, Box::new(later), part.target.clone())
+        let snapshot = base::open(&part.base)?;
+        let mut replay = Replay::new(snapshot, part.group, Box::new(later), part.target.clone())?;
+        replay.later_audit = part.audit.rows.iter().cloned().chain(part.audit.open.row()).collect();
+        Ok(replay)
     }
 
     /// Returns the data of the keyspace selected by `Selection::keyspace`, for loading into a

@@ -3,7 +3,7 @@
 use super::collector::Collector;
 use super::format::{Change, DEFAULT, KeyspaceState, Name, UNMATCHED};
 use super::history::{History, Run, histories};
-use super::prepared::{KeyspaceReport, Part, Prepared, Report, Spool, original_groups};
+use super::prepared::{KeyspaceReport, LaterAudit, Part, Prepared, Report, Spool, original_groups};
 use super::selection::{Selection, Target};
 use super::store::{Location, Object};
 use super::timeline::Point;
@@ -431,6 +431,7 @@ async fn download(
             restored_group: groups[&id],
             extents: Vec::new(),
             target,
+            audit: LaterAudit::of_events(&keyspace.events),
         });
         report.keyspaces.push(KeyspaceReport {
             name: name.clone(),
@@ -486,6 +487,7 @@ pub(super) async fn download_format1(
             restored_group: group,
             extents: Vec::new(),
             target,
+            audit: LaterAudit::default(),
         };
 
         let mut time_ms = chain.base.time_ms();

@@ -10,6 +10,9 @@ use quorate_kv::types::load::Version;
 use quorate_kv::types::{KeyspaceInfo, Phase, Revision};
 use std::ops::RangeInclusive;
 
+/// No keyspace keeps more audit events than this, so a restore needs no more.
+const EVENTS_MAX: usize = 10_000;
+
 impl State {
     /// Applies `record`, which belongs to the segment with number `sequence`.
     pub fn apply(&mut self, record: &Record, sequence: u64) {
@@ -77,8 +80,16 @@ impl KeyspaceState {
                     self.last_sequence = sequence;
                 }
                 self.base = Some(new.base);
+
+                // An event of an earlier revision was there when the snapshot was taken.
+                let newest = self.newest_event();
+                self.events.retain(|it| it.revision >= new.base.revision || it.number == newest);
             }
             Entry::Anchor(anchor) => self.anchor = Some(*anchor),
+            Entry::Event(event) => {
+                self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX - 1));
+                self.events.push((**event).clone());
+            }
             Entry::Users(users) => self.users = users.clone(),
             Entry::Leases(leases) => {
                 self.leases.extend(&leases.granted);
@@ -90,6 +101,11 @@ impl KeyspaceState {
             Entry::Covered(()) => self.stall = None,
             Entry::Change(_) | Entry::Settings(_) | Entry::Removed(()) | Entry::Members(_) => {}
         }
+    }
+
+    /// Returns the number of the newest audit event, or 0.
+    pub fn newest_event(&self) -> u64 {
+        self.events.last().map_or(0, |event| event.number)
     }
 
     pub fn chain(&self) -> Option<u64> {

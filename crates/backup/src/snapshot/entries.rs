@@ -2,10 +2,11 @@
 
 use super::image::Image;
 use super::manifest;
-use super::rows::bucket_of;
+use super::rows::{AUDIT_BUCKET, bucket_of};
 use crate::bbolt;
 use bytes::Bytes;
 use quorate_kv::mvcc::{HistoryRead, HistoryValue};
+use quorate_kv::types::audit::AuditRow;
 use quorate_kv::types::{GroupId, StorageError};
 use std::collections::btree_map;
 use std::sync::Arc;
@@ -83,6 +84,28 @@ enum Open {
     Rows(btree_map::IntoIter<Vec<u8>, Vec<u8>>),
     History(HistoryRead),
     Copy(bbolt::Cursor),
+    Audit(AuditRows),
+}
+
+struct AuditRows(Box<dyn Iterator<Item = Result<AuditRow, StorageError>> + Send>);
+
+impl std::fmt::Debug for AuditRows {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AuditRows")
+    }
+}
+
+impl Origin {
+    fn has_audit(self, image: &Image) -> bool {
+        match self {
+            Origin::View(at) => !image.contents.groups[at].1.audit().is_empty(),
+            // An error comes up again when the bucket is read.
+            Origin::Export(group) => {
+                !matches!(image.exports[&group].last(AUDIT_BUCKET.as_bytes()), Ok(None))
+            }
+            Origin::Manifest => false,
+        }
+    }
 }
 
 impl Open {
@@ -91,6 +114,9 @@ impl Open {
         let rows = match (origin, bucket) {
             (Origin::View(at), "key") => {
                 return Ok(Open::History(contents.groups[at].1.read_history()?));
+            }
+            (Origin::View(at), AUDIT_BUCKET) => {
+                return Ok(Open::Audit(AuditRows(Box::new(contents.groups[at].1.audit().rows()))));
             }
             (Origin::View(at), _) => contents.rows(at, bucket)?,
             (Origin::Export(group), "meta") => {
@@ -114,6 +140,9 @@ impl Entries {
         let mut buckets = Vec::new();
         for (group, origin) in views.chain(exports) {
             buckets.extend(BUCKETS.map(|bucket| (bucket_of(group, bucket), origin, bucket)));
+            if origin.has_audit(&image) {
+                buckets.push((bucket_of(group, AUDIT_BUCKET), origin, AUDIT_BUCKET));
+            }
         }
         if !image.manifest.is_empty() {
             buckets.push((manifest::BUCKET.into(), Origin::Manifest, manifest::BUCKET));
@@ -137,11 +166,8 @@ impl Entries {
                 *key = row_key;
                 Value::Row(value.into())
             }),
-            Open::Copy(cursor) => cursor.next_entry()?.map(|(row_key, value)| {
-                key.clear();
-                key.extend_from_slice(&row_key);
-                Value::Row(value)
-            }),
+            Open::Copy(cursor) => cursor.next_entry()?.map(|row| copy_row(row, key)),
+            Open::Audit(rows) => rows.0.next().transpose()?.map(|row| copy_row(row, key)),
         };
         Ok(value.map_or(Next::BucketEnd, Next::Entry))
     }
@@ -156,4 +182,10 @@ impl Entries {
         self.open = None;
         self.buckets.pop().expect("there was a bucket").0
     }
+}
+
+fn copy_row((row_key, value): (Bytes, Bytes), key: &mut Vec<u8>) -> Value {
+    key.clear();
+    key.extend_from_slice(&row_key);
+    Value::Row(value)
 }

@@ -16,6 +16,7 @@
 //! | `alarm` | `AlarmMember` | empty |
 //! | `members`, `members_removed` | id in hexadecimal | the member as JSON; `removed` |
 //! | `meta` | `consistent_index`, `term`, `confState`, `scheduledCompactRev`, `finishedCompactRev` | |
+//! | `quorate_audit` | see `quorate_kv::codec::audit` | times, authors and events; omitted if it is empty |
 //!
 //! A continuous backup is a snapshot plus the changes after it (`changes`).
 //!
@@ -50,7 +51,7 @@ pub use chunks::LoadChunks;
 pub use contents::Contents;
 pub use directory::EtcdDirectory;
 pub use image::Image;
-pub use reader::{Checksum, Series, Snapshot, open_snapshot};
+pub use reader::{AuditRows, Checksum, Series, Snapshot, open_snapshot};
 pub use replay::{KeyspaceMeta, Replay, Versions};
 pub use restore::{BackgroundHash, RestoreOptions, RestoreReport, restore_file, restore_source};
 pub use rows::revision_key;

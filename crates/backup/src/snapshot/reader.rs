@@ -12,7 +12,9 @@ use quorate_engine::codec::group::decode_group;
 use quorate_engine::codec::reader::Reader;
 use quorate_engine::io::File;
 use quorate_kv::auth::AuthState;
+use quorate_kv::codec::audit::{is_valid_row, row_until};
 use quorate_kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
+use quorate_kv::types::audit::AuditRow;
 use quorate_kv::types::load::Version;
 use quorate_kv::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError, Term};
 use quorate_storage::btree::Store;
@@ -187,6 +189,19 @@ impl Snapshot {
         self.rows(&bucket_of(group, "lease"))?.into_values().map(lease).collect()
     }
 
+    /// Returns the rows of a keyspace's audit, as a restore to `revision` keeps them.
+    pub fn audit(&self, group: GroupId, revision: i64) -> Result<AuditRows<'_>, RestoreError> {
+        let bucket = bucket_of(group, rows::AUDIT_BUCKET);
+        let mut cursor = self.reader.bucket(bucket.as_bytes()).map_err(damaged)?;
+
+        let rows = std::iter::from_fn(move || cursor.next_entry().map_err(damaged).transpose());
+        Ok(Box::new(rows.filter_map(move |row| match row {
+            Ok(row) if is_valid_row(&row) => row_until(row, revision).map(Ok),
+            Ok(_) => Some(Err(self.invalid_data(&bucket, "an audit record"))),
+            Err(error) => Some(Err(error)),
+        })))
+    }
+
     /// Imports the keyspace `group` from the snapshot into `store`, then applies the changes in
     /// `after`. Such changes exist only for the default keyspace, so for any other `group`, `after`
     /// must be empty.
@@ -224,6 +239,10 @@ impl Snapshot {
             }
             new_leases.extend(changes.leases);
             alive = Some(changes.alive);
+        }
+
+        for row in self.audit(group, revision)? {
+            import.push_audit(row?)?;
         }
 
         let mut leases = self.leases(group)?;
@@ -352,6 +371,8 @@ impl RestoreSource for Snapshot {
         Ok(Term(stored.map_or(0, u64::from_be_bytes)).max(self.wal_term))
     }
 }
+
+pub type AuditRows<'a> = Box<dyn Iterator<Item = Result<AuditRow, RestoreError>> + 'a>;
 
 /// An iterator over the batches of changes that were made after a snapshot. Batches are read one at
 /// a time, because together they may be far larger than memory.

@@ -4,13 +4,14 @@
 //! A `Replay` is consumed in one of two ways. `import` builds the keyspace in a new store, and
 //! `next_chunk` splits it into chunks for loading into a running cluster.
 
-use super::reader::{Snapshot, damaged};
+use super::reader::{AuditRows, Snapshot, damaged};
 use super::rows::bucket_of;
 use crate::bbolt;
 use crate::restore::RestoreError;
 use bytes::Bytes;
 use quorate_kv::auth::AuthState;
 use quorate_kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
+use quorate_kv::types::audit::AuditRow;
 use quorate_kv::types::load::{End, LoadChunk, Version};
 use quorate_kv::types::{GroupId, LeaseId};
 use quorate_raft::buggify;
@@ -70,9 +71,12 @@ impl Snapshot {
 
 pub struct Replay {
     snapshot: Snapshot,
+    group: GroupId,
     bucket: String,
     cursor: Option<bbolt::Cursor>,
     later: Versions,
+    /// The rows of the audit that belong to `later`.
+    pub later_audit: Vec<AuditRow>,
     /// The keyspace's state at the revision being restored.
     target: KeyspaceMeta,
     /// The latest revision read so far.
@@ -104,8 +108,10 @@ impl Replay {
         Ok(Replay {
             cursor: Some(snapshot.reader.bucket(bucket.as_bytes()).map_err(damaged)?),
             snapshot,
+            group,
             bucket,
             later,
+            later_audit: Vec::new(),
             target,
             revision: base.revision,
             orphans: BTreeMap::new(),
@@ -157,12 +163,21 @@ impl Replay {
         Ok(version)
     }
 
+    pub fn audit(&self) -> Result<AuditRows<'_>, RestoreError> {
+        let later = self.later_audit.iter().cloned().map(Ok);
+        Ok(Box::new(self.snapshot.audit(self.group, self.target.revision)?.chain(later)))
+    }
+
     /// Builds the keyspace in the trees of `group`, which must be empty. Alarms are not restored,
     /// because they refer to the old cluster's members.
     pub fn import(mut self, store: &Store, group: GroupId) -> Result<Keyspace, RestoreError> {
         let mut import = Import::new(store, group, self.target.compact_revision);
         while let Some(version) = self.next_version()? {
             import.push(&(&version).into())?;
+        }
+
+        for row in self.audit()? {
+            import.push_audit(row?)?;
         }
 
         let KeyspaceMeta { revision, compact_revision, leases, users } = self.target;

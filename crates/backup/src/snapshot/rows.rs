@@ -17,6 +17,7 @@ pub(super) const TERM: &[u8] = b"term";
 pub(super) const CONF_STATE: &[u8] = b"confState";
 /// Key in a named keyspace's `meta` bucket that holds its name and settings.
 pub(super) const KEYSPACE: &[u8] = b"keyspace";
+pub(super) const AUDIT_BUCKET: &str = "quorate_audit";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
 const AUTH_REVISION: &[u8] = b"authRevision";
 

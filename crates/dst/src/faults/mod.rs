@@ -119,6 +119,7 @@ crate::faults! {
     #[doc(hidden)] ManyGroups "many-groups": "dozens of keyspaces are created during other faults, and then stay idle",
     #[doc(hidden)] Auth "auth": "auth is enabled under load, and permissions and passwords change",
     #[doc(hidden)] Locks "locks": "clients compete through the Lock and Election services, and some give up or let their leases expire",
+    #[doc(hidden)] Incidents "incidents": "an operator asks who wrote what, lists, limits and disconnects clients, and reverts keys that are being written",
     #[doc(hidden)] Stop "stop": "a server is asked to stop, as by SIGTERM, and must exit in time",
 
     #[doc(hidden)] Garbled "garbled": "a bit is flipped on a peer connection; the connection must close, with no other effect",

@@ -91,7 +91,9 @@ impl PortAcceptor {
             }
             (false, _) if self.plain => Some(AcceptedConnection {
                 stream: Stream::Plain(socket),
-                common_name: None,
+                from,
+                #[cfg(feature = "tls")]
+                certificate: None,
                 server_name: None,
             }),
             (false, _) => {

@@ -105,6 +105,21 @@ impl TlsContext {
         self.options.client_cert_auth
     }
 
+    /// Returns the certificates that this side presents, each with those that it sends along.
+    pub fn own_certificates(&self) -> Vec<CertificateSummary> {
+        let active = self.files.current();
+        let material = active.rules.material();
+        let chains = material.server.iter().chain(&material.client).flat_map(|pair| &pair.cert);
+        chains.map(|der| CertificateSummary::read(der)).collect()
+    }
+
+    /// Returns the certificates in the trusted CA file.
+    pub fn trusted_certificates(&self) -> Vec<CertificateSummary> {
+        let active = self.files.current();
+        let trusted = active.rules.material().trusted.as_deref().unwrap_or_default();
+        trusted.iter().map(CertificateSummary::of).collect()
+    }
+
     /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
     pub async fn accept(
         &self,
@@ -170,8 +185,8 @@ impl TlsContext {
 
         let stream = Stream::Secure(Box::new(Peekable::new(stream)));
         let is_client = self.port == Port::Clients;
-        let common_name = summary.filter(|_| is_client).map(|summary| summary.common_name);
-        Some(AcceptedConnection { stream, common_name, server_name })
+        let certificate = summary.filter(|_| is_client).map(Box::new);
+        Some(AcceptedConnection { stream, from, certificate, server_name })
     }
 
     /// Answers the client's first message with a configuration that suits it. An error comes with the socket.

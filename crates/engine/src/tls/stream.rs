@@ -3,9 +3,9 @@
 pub use super::peekable::Peekable;
 #[cfg(feature = "tls")]
 pub use super::secure::Secure;
-use crate::io::sockets::Socket;
+use crate::io::sockets::{Origin, Socket};
 #[cfg(feature = "tls")]
-pub use quorate_tls::with_go_wording;
+pub use quorate_tls::{CertificateSummary, with_go_wording};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -120,8 +120,11 @@ impl AsyncWrite for Stream {
 pub struct AcceptedConnection {
     /// The connection's byte stream.
     pub stream: Stream,
-    /// The common name of the verified client certificate, on a client port.
-    pub common_name: Option<String>,
+    /// The remote end.
+    pub from: Origin,
+    /// The verified client certificate, on a client port.
+    #[cfg(feature = "tls")]
+    pub certificate: Option<Box<CertificateSummary>>,
     /// The server name that the client requested through SNI, if any.
     pub server_name: Option<String>,
 }

@@ -18,6 +18,7 @@
 //!
 //! This module spawns no tasks and needs no particular runtime.
 
+pub mod audit;
 pub mod connection;
 pub mod continuity;
 pub mod fence;

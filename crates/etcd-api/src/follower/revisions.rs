@@ -83,6 +83,11 @@ pub trait Destination: Sync {
     /// Takes the next revision, with the TTLs of the leases that `Position` did not have before it.
     fn accept(&self, changes: Changes, new_leases: BTreeMap<i64, i64>);
 
+    /// Returns whether each revision is to come with its time and author.
+    fn keeps_origins(&self) -> bool {
+        false
+    }
+
     /// Returns false if a snapshot must replace the revision.
     fn fits(&self, _: &Changes) -> bool {
         true
@@ -131,7 +136,13 @@ pub async fn record(to: &impl Destination, batch: Vec<Changes>) -> Result<(), St
     for ids in Vec::from_iter(unknown).chunks(10_000) {
         ttls.extend(to.source().lease_ttls(ids.to_vec()).await?);
     }
-    for changes in batch {
+
+    let revisions = batch.iter().map(|changes| changes.revision).filter(|_| to.keeps_origins());
+    let origins = to.source().origins(&Vec::from_iter(revisions)).await?;
+    let mut origins = origins.into_iter().peekable();
+
+    for mut changes in batch {
+        changes.origin = origins.next_if(|origin| origin.revision == changes.revision);
         if !to.fits(&changes) {
             return Err(Stop::Compacted);
         }

@@ -64,6 +64,7 @@ pub struct Source {
     pub client: Arc<Client>,
     pub timeout: Duration,
     id: u64,
+    pub(super) is_quorate: bool,
     name: String,
 }
 
@@ -80,6 +81,8 @@ pub struct Known {
     pub users_version: u64,
     pub leases_digest: u64,
     pub leases: Arc<BTreeMap<i64, i64>>,
+    /// The number of the newest audit event, if the follower keeps them.
+    pub event: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +108,8 @@ pub struct Probe {
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
     /// A revision from before the leases were listed, if `revision` was read afterwards.
     pub leases_revision: Option<i64>,
+    /// The first audit events after `Known::event`.
+    pub events: Vec<pb::AuditEvent>,
 }
 
 impl Probe {
@@ -181,9 +186,13 @@ impl Source {
         name: &str,
     ) -> Result<(Source, Probe), Status> {
         let (admin, client, name) = (admin.clone(), admin.clone(), name.to_string());
-        let mut source = Source { protocol: Protocol::Native, admin, client, timeout, id, name };
+        let protocol = Protocol::Native;
+        let mut source = Source { protocol, admin, client, timeout, id, is_quorate: true, name };
         match source.probe(&Known::default()).await {
-            Err(status) if lacks_keyspaces(&status) => source.protocol = Protocol::Etcd,
+            Err(status) if lacks_keyspaces(&status) => {
+                source.protocol = Protocol::Etcd;
+                source.is_quorate = status.code() != Code::Unimplemented;
+            }
             probe => return Ok((source, probe?)),
         }
         probes::probe("backup/etcd-protocol-chosen");
@@ -257,6 +266,7 @@ impl Source {
             details: known.details,
             users_version: known.users_version,
             leases_digest: known.leases_digest,
+            events_after: known.event,
             ..self.request()
         };
         let response = rpc!(self.admin, self.timeout, KeyspacesClient.probe(request)).await?;
@@ -274,6 +284,7 @@ impl Source {
             leases: (known.details && response.leases_digest != known.leases_digest)
                 .then(|| (response.leases_digest, leases.collect())),
             leases_revision: None,
+            events: response.events,
             members: response.members,
             has_details: known.details,
             users: (!response.users.is_empty())

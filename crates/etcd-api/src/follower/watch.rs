@@ -42,6 +42,8 @@ pub struct Changes {
     pub leases: BTreeSet<i64>,
     /// The memory that the events take.
     pub bytes: usize,
+    /// Set only for a destination that `keeps_origins`.
+    pub origin: Option<pb::RevisionOrigin>,
     encoded: Vec<Bytes>,
 }
 

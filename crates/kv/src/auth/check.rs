@@ -5,6 +5,7 @@
 //! then the key range.
 
 use super::state::AuthState;
+use crate::types::audit::AuditCommand;
 use crate::types::auth::{AuthCommand, Caller, ROOT};
 use crate::types::command::{
     Command, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -155,6 +156,11 @@ impl AuthState {
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(Ok(())),
             Command::Auth(_) | Command::Compact(_) => Ok(self.check_admin(caller)),
+            Command::Audit(command) => match **command {
+                AuditCommand::LimitClients(_) => Ok(self.check_admin(caller)),
+                // The proposing member has checked the right for what it records or restores.
+                AuditCommand::Record(_) | AuditCommand::LoadRows(_) => Ok(Ok(())),
+            },
             // Any user may grant a lease. The proposing member has checked authentication.
             Command::LeaseGrant { .. } => Ok(Ok(())),
             // A restore or a migration is begun by a client that has the root role in the default

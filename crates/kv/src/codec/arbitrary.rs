@@ -1,6 +1,9 @@
 //! Proptest strategies that generate the commands in a keyspace's Raft log.
 
 use crate::types::Revision;
+use crate::types::audit::{
+    AdminChange, AuditCommand, Author, ClientLimit, ClientName, Identity, Origin,
+};
 use crate::types::auth::{AuthCommand, Caller, Permission, PermissionKind};
 use crate::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, AnyCommand, ClusterCommand, Command, CompactRequest,
@@ -94,6 +97,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         bytes().prop_map(CompareTarget::Value),
         signed().prop_map(CompareTarget::Lease),
         Just(CompareTarget::Unknown),
+        signed().prop_map(CompareTarget::Changed),
     ];
     (key_range(), result, target).prop_map(|(range, result, target)| Compare {
         range,
@@ -170,6 +174,7 @@ pub fn command() -> impl Strategy<Value = Command> {
         })),
         (signed(), any::<bool>())
             .prop_map(|(target, is_unawaited)| Command::SkipRevisions { target, is_unawaited }),
+        audit_command().prop_map(|command| Command::Audit(Box::new(command))),
         auth_command().prop_map(Command::Auth),
         load_chunk().prop_map(|piece| Command::Load(Box::new(piece))),
         migration_command().prop_map(|command| Command::Migration(Box::new(command))),
@@ -255,6 +260,27 @@ fn root_command() -> impl Strategy<Value = ClusterCommand> {
     ]
 }
 
+pub fn origin() -> impl Strategy<Value = Origin> {
+    (number(), "[ab]{0,2}", 0..3_u16).prop_map(|(time_ms, user, port)| {
+        let author = Author::new(&Identity { user, ..Identity::default() }, port);
+        Origin { time_ms, author }
+    })
+}
+
+fn audit_command() -> impl Strategy<Value = AuditCommand> {
+    let clients =
+        prop_oneof![name().prop_map(ClientName::User), name().prop_map(ClientName::Address)];
+    let limit = |(clients, requests_per_second, bytes_per_second)| {
+        AuditCommand::LimitClients(ClientLimit { clients, requests_per_second, bytes_per_second })
+    };
+
+    prop_oneof![
+        (name(), name()).prop_map(|(a, b)| AuditCommand::Record(AdminChange::new(&a, &b, &a, &b))),
+        (clients, number(), number()).prop_map(limit),
+        vec((bytes(), bytes()), 0..3).prop_map(AuditCommand::LoadRows),
+    ]
+}
+
 pub fn proposal() -> impl Strategy<Value = Proposal> {
     let caller =
         (name(), any::<u64>()).prop_map(|(user, auth_revision)| Caller { user, auth_revision });
@@ -262,10 +288,11 @@ pub fn proposal() -> impl Strategy<Value = Proposal> {
         4 => command().prop_map(AnyCommand::Keyspace),
         1 => root_command().prop_map(AnyCommand::Root),
     ];
-    (any::<u64>(), number(), option::of(caller), command).prop_map(
-        |(origin, seq, caller, command)| Proposal {
-            id: RequestId { origin, seq },
+    (any::<u64>(), number(), option::of(caller), option::of(origin()), command).prop_map(
+        |(process, seq, caller, origin, command)| Proposal {
+            id: RequestId { origin: process, seq },
             caller,
+            origin,
             command,
         },
     )

@@ -3,11 +3,12 @@
 //! `format (1) | origin u64 | seq | command tag | the command's fields`
 //!
 //! A proposal with an authenticated caller has format 2, and `user | auth revision` before the
-//! command.
+//! command. Format 3 has an origin there instead, and format 4 the caller and then an origin.
 //!
 //! The proposer checks a txn's depth before encoding it (`limits::TXN_DEPTH_MAX`). The decoder
 //! checks again, because the bytes may come from a peer or a disk.
 
+use crate::types::audit::Origin;
 use crate::types::auth::Caller;
 use crate::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, AnyCommand, Command, CompactRequest, Compare,
@@ -22,12 +23,14 @@ use quorate_engine::codec::encoding::{
 use quorate_engine::codec::proposal::{FORMAT, decode_cluster_command, encode_header};
 use quorate_engine::codec::reader::{DecodeError, Reader};
 use quorate_engine::codec::table::{Tagged, Versioned, wire_table};
-use quorate_engine::codec::varint::{put_bytes, put_varint, put_zigzag};
+use quorate_engine::codec::varint::{put_bytes, put_varint, put_zigzag, varint_len};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::variants::{Numbered, numbered};
 
 /// The format byte of a proposal that has an authenticated caller, encoded before the command.
 const FORMAT_WITH_CALLER: u8 = 2;
+const FORMAT_WITH_ORIGIN: u8 = 3;
+const FORMAT_WITH_BOTH: u8 = 4;
 
 // A new tag must not be one of the engine's cluster commands, which share this range.
 wire_table! {
@@ -48,6 +51,7 @@ wire_table! {
         25 => Migration(command: Boxed<Nested>), since command.step.since();
         26 => Compressed(write: CompressedWrite), since ClusterVersion::V5;
         31 => SkipRevisions { target: Zigzag, is_unawaited: Flag }, since ClusterVersion::V6;
+        32 => Audit(command: Boxed<Nested>), since ClusterVersion::V6;
     }
 }
 
@@ -75,6 +79,7 @@ wire_table! {
         3 => Value(value: ByteString);
         4 => Lease(lease: Zigzag);
         5 => Unknown;
+        6 => Changed(revision: Zigzag);
     }
 }
 
@@ -107,7 +112,7 @@ type Compares = List<Nested, COMPARE_BYTES_MIN>;
 impl Command {
     /// Returns the oldest cluster version at which every member can apply this command.
     pub fn min_version(&self) -> ClusterVersion {
-        if self.has_lz4_frame() { ClusterVersion::V6 } else { self.since() }
+        if self.has_lz4_frame() || self.is_revert() { ClusterVersion::V6 } else { self.since() }
     }
 }
 
@@ -125,13 +130,12 @@ impl AnyCommand {
 /// Encodes a proposal as the data of a log entry.
 #[cfg(any(test, feature = "inside"))]
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
+    let (caller, origin) = (proposal.caller.as_ref(), proposal.origin.as_ref());
     match &proposal.command {
-        AnyCommand::Keyspace(command) => {
-            encode_request(proposal.id, proposal.caller.as_ref(), command)
-        }
+        AnyCommand::Keyspace(command) => encode_request(proposal.id, caller, origin, command),
         AnyCommand::Root(command) => {
             let mut out = BytesMut::new();
-            encode_envelope(proposal.id, proposal.caller.as_ref(), &mut out);
+            encode_envelope(proposal.id, caller, origin, &mut out);
             quorate_engine::codec::proposal::encode_cluster_command(command, &mut out);
             out.freeze()
         }
@@ -139,18 +143,46 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
 }
 
 /// Encodes a proposal of a keyspace's command.
-pub fn encode_request(id: RequestId, caller: Option<&Caller>, command: &Command) -> Bytes {
-    let mut out = BytesMut::with_capacity(64 + payload_bytes(command));
-    encode_envelope(id, caller, &mut out);
+pub fn encode_request(
+    id: RequestId,
+    caller: Option<&Caller>,
+    origin: Option<&Origin>,
+    command: &Command,
+) -> Bytes {
+    let mut out = BytesMut::with_capacity(64 + origin_bytes(origin) + payload_bytes(command));
+    encode_envelope(id, caller, origin, &mut out);
     encode_command(command, &mut out);
     out.freeze()
 }
 
-fn encode_envelope(id: RequestId, caller: Option<&Caller>, out: &mut BytesMut) {
-    encode_header(if caller.is_some() { FORMAT_WITH_CALLER } else { FORMAT }, id, out);
+/// Returns how many bytes `origin` adds to a proposal.
+pub(crate) fn origin_bytes(origin: Option<&Origin>) -> usize {
+    origin.map_or(0, |Origin { time_ms, author }| {
+        let numbers = [*time_ms, author.identity.len() as u64, author.port.into()];
+        numbers.into_iter().map(varint_len).sum::<usize>() + author.identity.len()
+    })
+}
+
+fn encode_envelope(
+    id: RequestId,
+    caller: Option<&Caller>,
+    origin: Option<&Origin>,
+    out: &mut BytesMut,
+) {
+    let format = match (caller, origin) {
+        (None, None) => FORMAT,
+        (Some(_), None) => FORMAT_WITH_CALLER,
+        (None, Some(_)) => FORMAT_WITH_ORIGIN,
+        (Some(_), Some(_)) => FORMAT_WITH_BOTH,
+    };
+    encode_header(format, id, out);
+
     if let Some(Caller { user, auth_revision }) = caller {
         put_bytes(out, user.as_bytes());
         put_varint(out, *auth_revision);
+    }
+    if let Some(origin) = origin {
+        Nested::put(origin, out);
     }
 }
 
@@ -159,10 +191,13 @@ pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
     let r = &mut Reader::new(bytes);
     let (format, id) = decode_head(r)?;
     let mut caller = None;
-    if format == FORMAT_WITH_CALLER {
+    if matches!(format, FORMAT_WITH_CALLER | FORMAT_WITH_BOTH) {
         let (user, auth_revision) = (r.string("caller")?, r.varint("caller's auth revision")?);
         caller = Some(Caller { user, auth_revision });
     }
+    let has_origin = matches!(format, FORMAT_WITH_ORIGIN | FORMAT_WITH_BOTH);
+    let origin = has_origin.then(|| Nested::read(r, "origin")).transpose()?;
+
     let unknown = r.error("known command");
     let tag = r.u8("command tag")?;
     let command = match decode_cluster_command(tag, r)? {
@@ -170,13 +205,13 @@ pub fn decode_proposal(bytes: &Bytes) -> Result<Proposal, DecodeError> {
         None => AnyCommand::Keyspace(Command::read_fields(tag, r)?.ok_or(unknown)?),
     };
     r.finish()?;
-    Ok(Proposal { id, caller, command })
+    Ok(Proposal { id, caller, origin, command })
 }
 
 fn decode_head(r: &mut Reader<'_>) -> Result<(u8, RequestId), DecodeError> {
     let error = r.error("known proposal format");
     let format = r.u8("proposal format")?;
-    if format != FORMAT && format != FORMAT_WITH_CALLER {
+    if !(FORMAT..=FORMAT_WITH_BOTH).contains(&format) {
         return Err(error);
     }
     let id = RequestId { origin: r.u64_le("request origin")?, seq: r.varint("request sequence")? };

@@ -5,6 +5,7 @@
 
 #[cfg(test)]
 pub mod arbitrary;
+pub mod audit;
 mod auth;
 pub mod command;
 mod key_range;

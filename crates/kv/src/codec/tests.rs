@@ -46,6 +46,7 @@ fn a_txn_nests_as_deep_as_the_bound_and_no_deeper() {
         encode_proposal(&Proposal {
             id: RequestId::default(),
             caller: None,
+            origin: None,
             command: Command::Txn(txn).into(),
         })
     };
@@ -59,6 +60,7 @@ fn an_expiry_from_before_leaders_said_what_they_had_applied_is_understood() {
     let expiry = |applied| Proposal {
         id: RequestId::default(),
         caller: None,
+        origin: None,
         command: Command::LeaseRevoke {
             ids: vec![LeaseId(7)],
             leader: Some(LeaseLeader { term: Term(3), applied: LogIndex(applied) }),

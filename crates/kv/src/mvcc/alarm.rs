@@ -17,6 +17,7 @@ pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
     let raised = |kind| alarms.iter().any(|alarm| alarm.1 == kind);
     let changes_data = match command {
         Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
+        Command::Audit(_) => false,
         // No client is served before this command, so none could disarm the alarm.
         Command::SkipRevisions { .. } => false,
         Command::Migration(command) => command.step.changes_data(),

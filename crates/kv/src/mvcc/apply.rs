@@ -2,8 +2,10 @@
 
 use super::deferred_range::DeferredRange;
 use super::error::ReadError;
+use super::view::Loaded;
 use super::write::{Write, WriteState};
 use super::{Keyspace, alarm};
+use crate::types::audit::{AdminChange, AuditCommand, Origin};
 use crate::types::auth::{Caller, TokenChange};
 use crate::types::command::{Command, RequestOp};
 use crate::types::limits::WATCHER_BUFFER_BYTES_MAX;
@@ -75,13 +77,14 @@ impl Keyspace {
         command: &Command,
         at: &ApplyContext,
     ) -> Result<Applied, StorageError> {
-        Ok(self.apply_at_once(caller, command, at, None)?.0)
+        Ok(self.apply_at_once(caller, None, command, at, None)?.0)
     }
 
     /// Like `apply_for`, but with a limit on the bytes of events. See `apply_step` for the result.
     pub(crate) fn apply_at_once(
         &mut self,
         caller: Option<&Caller>,
+        origin: Option<&Origin>,
         command: &Command,
         at: &ApplyContext,
         event_bytes_left: Option<usize>,
@@ -90,7 +93,7 @@ impl Keyspace {
         let event_bytes_left =
             self.command_batch.map_or(event_bytes_left, |batch| batch.event_bytes_left);
         let mut state = WriteState { event_bytes_left, ..WriteState::new(self) };
-        let applied = self.run(&mut state, caller, command, at, usize::MAX)?;
+        let applied = self.run(&mut state, caller, origin, command, at, usize::MAX)?;
         if let Some(batch) = &mut self.command_batch {
             batch.event_bytes_left = state.event_bytes_left;
         }
@@ -108,6 +111,7 @@ impl Keyspace {
     pub(crate) fn apply_step(
         &mut self,
         caller: Option<&Caller>,
+        origin: Option<&Origin>,
         command: &Command,
         at: &ApplyContext,
         budget: usize,
@@ -118,7 +122,7 @@ impl Keyspace {
                 ..WriteState::new(self)
             })
         });
-        let Some(applied) = self.run(&mut state, caller, command, at, budget)? else {
+        let Some(applied) = self.run(&mut state, caller, origin, command, at, budget)? else {
             self.suspended = Some(state);
             return Ok(None);
         };
@@ -129,6 +133,7 @@ impl Keyspace {
         &mut self,
         state: &mut WriteState,
         caller: Option<&Caller>,
+        origin: Option<&Origin>,
         command: &Command,
         at: &ApplyContext,
         budget: usize,
@@ -140,7 +145,7 @@ impl Keyspace {
             return Err(StorageError::corrupt("keyspace", 0, expected, found));
         }
 
-        let mut write = Write { keyspace: self, state, budget };
+        let mut write = Write { keyspace: self, state, origin, budget };
         let reply = match write.run(caller, command, at) {
             Ok(Some(reply)) => Ok(reply),
             Ok(None) => {
@@ -154,7 +159,7 @@ impl Keyspace {
             Err(ReadError::Storage(error)) => return Err(error),
         };
 
-        let applied = write.finish(reply, at);
+        let applied = write.finish(reply, at)?;
         self.check()?;
         Ok(Some(applied))
     }
@@ -256,13 +261,36 @@ impl Write<'_> {
                 self.skip(target, is_unawaited)?;
                 Reply::Load
             }
-            Command::Auth(command) => self.auth(command, at.index)?,
+            Command::Auth(change) => {
+                let reply = self.auth(change, at.index)?;
+                self.record(command)?;
+                reply
+            }
+            Command::Audit(audit) => {
+                match &**audit {
+                    AuditCommand::Record(_) => {}
+                    AuditCommand::LimitClients(limit) => self.keyspace.audit.set_limit(limit)?,
+                    // A late duplicate must not change a keyspace that has clients.
+                    AuditCommand::LoadRows(_) if self.keyspace.loaded() == Loaded::All => {}
+                    AuditCommand::LoadRows(rows) => self.keyspace.audit.load(rows)?,
+                }
+                self.record(command)?;
+                Reply::Load
+            }
             Command::Compressed(write) => {
                 probe("apply/compressed-write");
                 self.state.has_logged_values = true;
                 return self.execute(write, at);
             }
         }))
+    }
+
+    /// Keeps the event of a command that has succeeded, if it has one.
+    fn record(&mut self, command: &Command) -> Result<(), StorageError> {
+        let Some((origin, change)) = self.origin.zip(AdminChange::of(command)) else {
+            return Ok(());
+        };
+        self.keyspace.audit.add_event(self.keyspace.state.revision, origin.clone(), change)
     }
 
     fn wrote_anything(&self) -> bool {
@@ -273,9 +301,13 @@ impl Write<'_> {
             || self.state.auth_changed
     }
 
-    fn finish(mut self, reply: Result<Reply, ApiError>, at: &ApplyContext) -> Applied {
+    fn finish(
+        mut self,
+        reply: Result<Reply, ApiError>,
+        at: &ApplyContext,
+    ) -> Result<Applied, StorageError> {
         let late = self.deferred_ranges();
-        self.end_revision();
+        self.end_revision()?;
         let state = &mut self.keyspace.state;
         state.revision = self.state.main - 1;
         state.applied = at.index;
@@ -290,7 +322,7 @@ impl Write<'_> {
             self.keyspace.placeholders_at = at.index;
         }
 
-        Applied {
+        Ok(Applied {
             reply,
             late,
             revision: state.revision,
@@ -298,6 +330,6 @@ impl Write<'_> {
             lease_changes: std::mem::take(&mut self.state.lease_changes),
             alarm_changed: self.state.alarm_changed,
             tokens: std::mem::take(&mut self.state.tokens),
-        }
+        })
     }
 }

@@ -72,6 +72,7 @@ pub fn quota_cost(command: &Command) -> u64 {
         | Command::LeaseRevoke { .. }
         | Command::LeaseCheckpoint { .. }
         | Command::SkipRevisions { .. }
+        | Command::Audit(_)
         | Command::Alarm(_)
         | Command::Auth(_) => 0,
     }

@@ -83,6 +83,7 @@ impl Keyspace {
         }
 
         state.compact_revision = revision;
+        self.audit.compact(revision);
         self.forget_compacted_skips();
         Ok(())
     }
@@ -137,13 +138,14 @@ impl Keyspace {
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }
 
-        if round.is_scanning || !round.obsolete.is_empty() {
+        let target = self.state.compact_revision;
+        let has_versions_left = round.is_scanning || !round.obsolete.is_empty();
+        if has_versions_left || !self.audit.compact_step(target, budget.max(1))? {
             self.round = Some(round);
             return Ok(true);
         }
 
         // The round is complete. If the scan stopped early, the next round continues from there.
-        let target = self.state.compact_revision;
         if round.next.is_none() {
             self.state.compacted = target;
         }

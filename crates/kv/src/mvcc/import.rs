@@ -16,10 +16,11 @@ use super::compression::Codec;
 use super::conversion::Compression;
 use super::index_entries::IndexEntries;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
-use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, State};
+use super::keyspace::{AUDIT, BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, State};
 use super::lease::LeaseInfo;
 use super::record::{NewRecord, Record, tombstone_and_lease};
 use crate::auth::AuthState;
+use crate::types::audit::AuditRow;
 use crate::types::command::AlarmKind;
 use crate::types::{GroupId, LeaseId, NodeId, Revision, StorageError};
 use bytes::Bytes;
@@ -56,6 +57,7 @@ pub struct Import {
     store: Store,
     group: GroupId,
     by_rev: BulkLoader,
+    audit: Tree,
     index_entries: IndexEntries,
     /// Scratch buffers for the record being added and its index entry.
     record: Vec<u8>,
@@ -84,6 +86,7 @@ impl Import {
             store: store.clone(),
             group,
             by_rev: store.bulk_loader(group, BY_REV),
+            audit: store.tree(group, AUDIT),
             index_entries: IndexEntries::new(SecretState(secret)),
             record: Vec::new(),
             index_entry: Vec::new(),
@@ -149,6 +152,14 @@ impl Import {
         self.index_entries.set(found, new.key, &self.index_entry);
         if self.index_entries.cost_bytes() > self.run_bytes {
             self.end_run()?;
+        }
+        Ok(())
+    }
+
+    /// Adds a valid row of the audit. A store for an earlier release cannot have any.
+    pub fn push_audit(&mut self, (key, value): AuditRow) -> Result<(), StorageError> {
+        if self.store.format() >= ClusterVersion::V6.store_format() {
+            self.audit.put(&key, value, true)?;
         }
         Ok(())
     }
@@ -220,6 +231,7 @@ impl Import {
             (META, meta),
             (LEASES, leases),
             (LEASE_KEYS, attached),
+            (AUDIT, self.audit),
             (BY_KEY_BUFFER, self.store.tree(self.group, BY_KEY_BUFFER)),
         ];
         let mut keyspace = Keyspace::from_trees(self.group, trees.into_iter().collect())?;

@@ -6,6 +6,7 @@
 //! meta             "s"                        the counters (`keyspace`)
 //!                  "l"                        the progress of a restore (`load`)
 //!                  "m"                        the keyspace's source (`migration`)
+//!                  "o"                        the origins of the newest revisions (`audit`)
 //!                  "g"                        the ranges of skipped revisions (`skip`)
 //!                  "w"                        present while a skip is awaited (`skip`)
 //!                  "a" member (8, BE) kind    one raised alarm
@@ -23,6 +24,7 @@ pub(super) const META_STATE: &[u8] = b"s";
 /// through its Raft log.
 pub(super) const META_LOADED: &[u8] = b"l";
 pub(super) const META_MIGRATION: &[u8] = b"m";
+pub(super) const META_OPEN_RUN: &[u8] = b"o";
 pub(super) const META_SKIPPED: &[u8] = b"g";
 pub(super) const META_AWAITS_SKIP: &[u8] = b"w";
 pub(super) const META_ALARM: u8 = b'a';

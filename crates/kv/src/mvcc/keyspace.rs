@@ -1,5 +1,6 @@
 //! A keyspace's trees and counters, and how they are checkpointed and reopened.
 
+use super::audit::Audit;
 use super::compression::Codec;
 use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
@@ -32,8 +33,11 @@ pub const LEASE_KEYS: TreeKind = TreeKind(5);
 /// (`btree::Buffered`): user key → latest version. The tree is local to a member. A Raft snapshot
 /// carries its contents as part of `BY_KEY`.
 pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
+/// The origins of revisions, and the changes of anything but keys (`audit`).
+pub const AUDIT: TreeKind = TreeKind(7);
 /// All trees of a keyspace, in the order in which `Keyspace::trees` returns them.
-pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
+pub const TREE_KINDS: [TreeKind; 7] =
+    [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER, AUDIT];
 
 /// Format versions of the encoded `State`. Any other version is rejected. `COMPRESSED_STATE_FORMAT`
 /// is used only for a keyspace with compressed values, so that release 0.1 refuses such a keyspace
@@ -179,11 +183,13 @@ impl Keyspace {
                 StorageError::corrupt("keyspace", 0, format!("tree {}", kind.0), "no such tree")
             })
         };
+        let meta = take(META)?;
         let mut keyspace = Keyspace {
             group,
+            audit: Audit::open(take(AUDIT)?, &meta)?,
             by_rev: take(BY_REV)?,
             by_key: Buffered::new(take(BY_KEY)?, take(BY_KEY_BUFFER)?),
-            meta: take(META)?,
+            meta,
             leases: take(LEASES)?,
             lease_keys: take(LEASE_KEYS)?,
             state: State::new(),
@@ -302,7 +308,7 @@ impl Keyspace {
     }
     /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
     pub fn bytes(&self) -> u64 {
-        let others = [&self.by_rev, &self.meta, &self.leases, &self.lease_keys];
+        let others = [&self.by_rev, &self.meta, &self.leases, &self.lease_keys, &self.audit.tree];
         others.into_iter().chain(self.by_key.parts()).map(Tree::bytes).sum()
     }
     /// Returns the number of keys in the overwrite buffer (`BY_KEY_BUFFER`).
@@ -399,13 +405,18 @@ impl Keyspace {
             self.meta.put(META_STATE, self.state.encode(), true)?;
             self.stored_progress = Some(self.progress());
         }
-        Ok(())
+        self.audit.flush(&mut self.meta)
+    }
+
+    /// Returns whether the keyspace has recorded anything that needs cluster version 6.
+    pub(crate) fn has_audit(&self) -> bool {
+        !self.audit.is_empty()
     }
 
     /// Returns whether the keyspace's counters (`State`) are unchanged since they were written to
     /// the `META` tree.
     pub(crate) fn is_flushed(&self) -> bool {
-        self.stored_progress == Some(self.progress())
+        self.stored_progress == Some(self.progress()) && self.audit.is_flushed()
     }
 
     /// Returns immutable views of the trees, to send as a Raft snapshot. `BY_KEY_BUFFER` is not
@@ -417,10 +428,10 @@ impl Keyspace {
     }
 
     /// Returns all trees, in the order of `TREE_KINDS`.
-    pub(crate) fn all_trees(&mut self) -> [&mut Tree; 6] {
-        let Keyspace { by_rev, by_key, meta, leases, lease_keys, .. } = self;
+    pub(crate) fn all_trees(&mut self) -> [&mut Tree; 7] {
+        let Keyspace { by_rev, by_key, meta, leases, lease_keys, audit, .. } = self;
         let [by_key, buffer] = by_key.parts_mut();
-        [by_rev, by_key, meta, leases, lease_keys, buffer]
+        [by_rev, by_key, meta, leases, lease_keys, buffer, &mut audit.tree]
     }
 
     /// Whether reopening this keyspace with `open` would be fast. Most of that time goes into

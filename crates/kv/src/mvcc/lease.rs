@@ -8,6 +8,8 @@ use super::varint::VarintReader;
 use super::view::KeyspaceView;
 use super::write::Write;
 use super::{ApplyContext, Keyspace};
+use crate::codec::audit;
+use crate::types::audit::Author;
 use crate::types::command::LeaseLeader;
 use crate::types::limits::LEASE_TTL_SECONDS_MAX;
 use crate::types::reply::LeaseChange;
@@ -27,6 +29,8 @@ pub struct LeaseInfo {
     /// Log index of the entry that granted the lease. Zero if an older release did not record it,
     /// or if the lease was granted before a restore started a new Raft log.
     pub granted: LogIndex,
+    /// The client that was granted the lease, if that is recorded.
+    pub author: Author,
     /// Attached keys in key order. Empty unless requested.
     pub keys: Vec<Bytes>,
 }
@@ -37,6 +41,9 @@ impl LeaseInfo {
         put_zigzag(&mut out, self.ttl_seconds);
         put_zigzag(&mut out, self.remaining_seconds);
         put_varint(&mut out, self.granted.0);
+        if self.author != Author::default() {
+            out.extend_from_slice(&audit::encode(&self.author));
+        }
         Bytes::from(out)
     }
     pub(super) fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
@@ -45,11 +52,16 @@ impl LeaseInfo {
         let remaining = scan.signed();
         // Rows written by older releases have no grant index.
         let granted = if scan.rest.is_empty() { Some(0) } else { scan.varint() };
+        let author = match scan.rest {
+            [] => Some(Author::default()),
+            rest => audit::decode(&Bytes::copy_from_slice(rest)),
+        };
 
-        match (ttl, remaining, granted) {
-            (Some(ttl_seconds), Some(remaining_seconds), Some(granted)) => {
+        match (ttl, remaining, granted, author) {
+            (Some(ttl_seconds), Some(remaining_seconds), Some(granted), Some(author)) => {
                 let granted = LogIndex(granted);
-                Ok(LeaseInfo { id, ttl_seconds, remaining_seconds, granted, keys: Vec::new() })
+                let keys = Vec::new();
+                Ok(LeaseInfo { id, ttl_seconds, remaining_seconds, granted, author, keys })
             }
             _ => Err(StorageError::corrupt("keyspace", 0, "a lease record", "invalid data")),
         }
@@ -202,7 +214,9 @@ impl Write<'_> {
             return Err(ApiError::LeaseExists.into());
         }
 
-        let lease = LeaseInfo { id, ttl_seconds, granted: at.index, ..LeaseInfo::default() };
+        let author = self.origin.map(|origin| origin.author.clone()).unwrap_or_default();
+        let lease =
+            LeaseInfo { id, ttl_seconds, granted: at.index, author, ..LeaseInfo::default() };
         self.keyspace.leases.put(&lease_key(id), lease.encode(), true)?;
         self.lease_change(LeaseChange::Granted { id, ttl_seconds });
         Ok(())
@@ -274,7 +288,8 @@ impl Write<'_> {
         self.keyspace.leases.remove(&lease_key(id))?;
 
         // The keys of each lease are deleted in a revision of their own.
-        self.end_revision();
+        self.end_revision()?;
+        self.state.ended_lease = id;
         Ok(true)
     }
 

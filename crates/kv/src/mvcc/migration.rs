@@ -49,6 +49,7 @@ impl Keyspace {
             command,
             Command::Migration(_)
                 | Command::Alarm(_)
+                | Command::Audit(_)
                 | Command::Auth(AuthCommand::Authenticate { .. })
         );
         if is_local || !self.has_source() { Ok(()) } else { Err(ApiError::Following) }

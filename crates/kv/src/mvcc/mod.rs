@@ -24,6 +24,7 @@
 //! | `META` | see `key` | counters, state hashes, alarms, the source, users and roles |
 //! | `LEASES` | lease | TTL, checkpointed remaining TTL, index of the granting entry |
 //! | `LEASE_KEYS` | lease, key | empty; records that the key is attached to the lease |
+//! | `AUDIT` | see `codec::audit` | who wrote each revision and when; changes of users, members and keyspaces; limits of clients |
 //!
 //! Two puts and a delete of `a`, then a put of `b`, leave:
 //!
@@ -62,6 +63,7 @@
 
 mod alarm;
 mod apply;
+mod audit;
 mod auth;
 mod check;
 mod compact;
@@ -92,11 +94,13 @@ mod range_entry;
 mod range_read;
 mod record;
 mod replica;
+mod revert;
 mod salvage;
 mod scan_cost;
 mod skip;
 mod sorter;
 mod state_hash;
+mod time_search;
 mod txn;
 mod txn_plan;
 mod units;
@@ -110,6 +114,7 @@ mod write;
 mod tests;
 
 pub use apply::Applied;
+pub use audit::AuditView;
 pub use check::{
     check_delete, check_put, check_range, check_txn, is_read_only, quota_cost, total_ops_max,
 };
@@ -127,15 +132,17 @@ pub use fuzz::fuzz_record;
 pub use hash::{HashKv, HashRead};
 pub use history::{HistoryRead, HistoryValue};
 pub use import::{Import, ImportedState};
-pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, TREE_KINDS};
+pub use keyspace::{AUDIT, BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, TREE_KINDS};
 pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
 pub use range_entry::{KeptEntry, RangeEntry};
 pub use range_read::{EntryCallback, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
 pub use replica::History;
+pub use revert::{PastState, Revert, RevertAction, RevertPage};
 pub use salvage::Loss;
 pub use scan_cost::Scans;
+pub use time_search::RevisionAt;
 pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
@@ -168,6 +175,7 @@ pub struct Keyspace {
     meta: Tree,
     leases: Tree,
     lease_keys: Tree,
+    audit: audit::Audit,
     state: State,
     alarms: Arc<Alarms>,
     auth: Arc<AuthState>,

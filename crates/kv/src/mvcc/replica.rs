@@ -148,13 +148,13 @@ impl Write<'_> {
             }
             self.state.position.versions += 1;
             if version.revision.sub == 0 {
-                self.end_revision();
+                self.end_revision()?;
             }
             let latest = self.keyspace.latest_version(&version.key)?;
             self.store(latest.as_ref(), &version.into(), ValueForm::Plain)?;
             self.reattach(latest, version)?;
         }
-        self.end_revision();
+        self.end_revision()?;
         self.keyspace.state.revision = self.state.main - 1;
         Ok(Some(()))
     }

@@ -16,13 +16,15 @@
 use super::Keyspace;
 use super::import::{Import, ImportedState};
 use super::key::{
-    META_AUTH, META_LOADED, META_MIGRATION, META_STATE, alarm_of, lease_key, lease_of, revision_key,
+    META_AUTH, META_LOADED, META_MIGRATION, META_OPEN_RUN, META_STATE, alarm_of, lease_key,
+    lease_of, revision_key,
 };
-use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASES, META, State, TREE_KINDS};
+use super::keyspace::{AUDIT, BY_KEY, BY_KEY_BUFFER, BY_REV, LEASES, META, State, TREE_KINDS};
 use super::lease::LeaseInfo;
 use super::load::ALL_LOADED;
 use super::record::{NewRecord, Record};
 use crate::auth::AuthState;
+use crate::codec::audit::row_until;
 use crate::types::{GroupId, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use quorate_raft::probes::probe;
@@ -50,6 +52,8 @@ pub enum Loss {
     LeaseTtl(LeaseId, i64),
     /// All users and roles are lost. The caller must `close` the keyspace once it has replayed the log.
     Auth,
+    /// The times and authors of some revisions are lost, or some changes of users, members or limits.
+    Audit,
 }
 
 impl std::fmt::Display for Loss {
@@ -77,6 +81,9 @@ impl std::fmt::Display for Loss {
             Loss::LeaseTtl(id, seconds) => {
                 write!(f, "the TTL of lease {:x}, which is now {seconds} s", id.0)
             }
+            Loss::Audit => {
+                write!(f, "some of the times and authors of changes, or some limits of clients")
+            }
             Loss::Auth => write!(
                 f,
                 "any users and roles; authentication is enabled, and root has a new password"
@@ -91,6 +98,7 @@ struct Meta {
     counters: Option<State>,
     loaded: Option<Bytes>,
     migration: Option<Bytes>,
+    open_run: Option<Bytes>,
     state: ImportedState,
 }
 
@@ -153,7 +161,7 @@ impl<'a> Replicas<'a> {
                 [ours.compacted, theirs.compacted, theirs.compact_revision]
                     == [ours.compact_revision; 3]
             }
-            META | LEASES => theirs.applied == ours.applied,
+            META | LEASES | AUDIT => theirs.applied == ours.applied,
             // The other trees are rebuilt from the history.
             _ => false,
         };
@@ -221,7 +229,8 @@ impl Keyspace {
         }
 
         let mut losses = Vec::new();
-        let Meta { counters, loaded, migration, mut state } = read_meta(&replicas, &mut losses)?;
+        let Meta { counters, loaded, migration, open_run, mut state } =
+            read_meta(&replicas, &mut losses)?;
 
         let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
         let mut newest = latest.values().map(|record| record.revision.main).max().unwrap_or(1);
@@ -261,6 +270,14 @@ impl Keyspace {
             state.leases.push(LeaseInfo::decode(lease_of(&key).unwrap_or_default(), &value)?);
             Ok(())
         })?;
+
+        let mut keep =
+            |row| row_until(row, state.revision).map_or(Ok(()), |it| import.push_audit(it));
+        replicas.scan(AUDIT, &mut |key, value| keep((key, value)))?;
+        open_run.as_ref().map(super::audit::open_row).map_or(Ok(()), keep)?;
+        if !gaps[&AUDIT].is_empty() {
+            losses.push(Loss::Audit);
+        }
 
         let mut keyspace = import.finish(state)?;
         if !gaps[&LEASES].is_empty() {
@@ -309,6 +326,7 @@ fn read_meta(replicas: &Replicas<'_>, losses: &mut Vec<Loss>) -> Result<Meta, St
             META_STATE => meta.counters = State::decode(&value),
             META_LOADED => meta.loaded = Some(value),
             META_MIGRATION => meta.migration = Some(value),
+            META_OPEN_RUN => meta.open_run = Some(value),
             [META_AUTH, ..] => auth.push((key.slice(1..), value)),
             key => meta.state.alarms.extend(alarm_of(key)),
         }

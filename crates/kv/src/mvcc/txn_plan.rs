@@ -6,6 +6,7 @@ use super::units::{read_units, reads_values};
 use crate::types::StorageError;
 use crate::types::command::{Compare, CompareResult, CompareTarget, RequestOp, TxnRequest};
 use crate::types::reply::ReplyOp;
+use bytes::Bytes;
 use std::cmp::Ordering;
 
 /// The branches that a txn and its nested txns take. They are all decided against the state before
@@ -58,6 +59,15 @@ impl CompareEvaluator {
     ) -> Result<Option<bool>, StorageError> {
         while *budget > 0 {
             let Some(compare) = compares.get(self.satisfied) else { return Ok(Some(true)) };
+            if let CompareTarget::Changed(with) = compare.target {
+                if !is_result(reads.last_change(&compare.range.key)?.cmp(&with), compare.result) {
+                    return Ok(Some(false));
+                }
+                *budget -= 1;
+                self.satisfied += 1;
+                continue;
+            }
+
             let new = || (Walk::new(None, false), false);
             let (walk, any) = self.current.get_or_insert_with(new);
             match walk.step(reads, &compare.range)? {
@@ -130,12 +140,24 @@ impl TreeReader {
                 Some(latest) => self.value_of(latest)?.as_ref().cmp(with.as_ref()),
             },
             CompareTarget::Unknown => Ordering::Equal,
+            CompareTarget::Changed(_) => unreachable!("it does not depend on a live key"),
         };
-        Ok(match compare.result {
-            CompareResult::Equal => order == Ordering::Equal,
-            CompareResult::Greater => order == Ordering::Greater,
-            CompareResult::Less => order == Ordering::Less,
-            CompareResult::NotEqual => order != Ordering::Equal,
-        })
+        Ok(is_result(order, compare.result))
+    }
+
+    /// See `CompareTarget::Changed`. Whether a compacted tombstone is still there differs between members.
+    fn last_change(&self, key: &Bytes) -> Result<i64, StorageError> {
+        let Some(item) = self.by_key.get(key)? else { return Ok(self.compact_revision) };
+        let revision = Record::decode_index_entry(key.clone(), item.value)?.revision.main;
+        Ok(if item.live { revision } else { revision.max(self.compact_revision) })
+    }
+}
+
+fn is_result(order: Ordering, result: CompareResult) -> bool {
+    match result {
+        CompareResult::Equal => order == Ordering::Equal,
+        CompareResult::Greater => order == Ordering::Greater,
+        CompareResult::Less => order == Ordering::Less,
+        CompareResult::NotEqual => order != Ordering::Equal,
     }
 }

@@ -1,5 +1,6 @@
 //! Immutable read snapshots (views) of a keyspace.
 
+use super::audit::AuditView;
 use super::known_counts::KnownCounts;
 use super::range::TreeReader;
 use super::{Alarms, Keyspace};
@@ -21,6 +22,7 @@ struct Inner {
     reads: TreeReader,
     leases: View,
     lease_keys: View,
+    audit: AuditView,
     alarms: Arc<Alarms>,
     auth: Arc<AuthState>,
     known_counts: Arc<KnownCounts>,
@@ -39,6 +41,7 @@ impl KeyspaceView {
             reads: keyspace.reads(keyspace.state.revision),
             leases: keyspace.leases.view(),
             lease_keys: keyspace.lease_keys.view(),
+            audit: keyspace.audit.view(),
             alarms: Arc::clone(&keyspace.alarms),
             auth: Arc::clone(&keyspace.auth),
             known_counts: Arc::clone(&keyspace.known_counts),
@@ -68,6 +71,7 @@ impl KeyspaceView {
             },
             leases: leases.emptied(),
             lease_keys: lease_keys.emptied(),
+            audit: self.0.audit.emptied(),
             alarms: alarms.clone(),
             auth: auth.clone(),
             known_counts: Arc::default(),
@@ -182,6 +186,10 @@ impl KeyspaceView {
     /// Returns the counts of recent lists, or `None` while a revision can still gain keys.
     pub(super) fn known_counts(&self) -> Option<&KnownCounts> {
         (self.0.loaded != Loaded::Part && !self.is_copying()).then_some(&self.0.known_counts)
+    }
+
+    pub fn audit(&self) -> &AuditView {
+        &self.0.audit
     }
 
     /// Returns the users and roles as of this view, so that a permission check and the read that it

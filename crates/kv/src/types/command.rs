@@ -6,6 +6,7 @@
 //! do not go through the log.
 
 use super::LeaseId;
+use super::audit::{AuditCommand, Origin};
 use super::auth::{AuthCommand, Caller};
 use super::load::LoadChunk;
 use super::migration::{MigrationCommand, Step};
@@ -23,6 +24,8 @@ pub struct Proposal {
     /// The user on whose behalf the command runs. `None` for a member's internal requests, and
     /// while auth is disabled.
     pub caller: Option<Caller>,
+    /// `None` before cluster version 6, and unless `Command::has_origin`.
+    pub origin: Option<Origin>,
     pub command: AnyCommand,
 }
 
@@ -104,6 +107,7 @@ pub enum Command {
         /// other members may have reused a revision meanwhile, so the history is compacted too.
         is_unawaited: bool,
     },
+    Audit(Box<AuditCommand>),
 }
 
 /// A client's request to change keys. The limits on keys, scans and disk space measure these.
@@ -134,10 +138,17 @@ impl Command {
             | Command::LeaseCheckpoint { .. }
             | Command::Alarm(_)
             | Command::Auth(_)
+            | Command::Audit(_)
             | Command::SkipRevisions { .. }
             | Command::Load(_)
             | Command::Migration(_) => None,
         }
+    }
+
+    /// Returns whether this is a page of a revert: a txn of nested txns that compare `Changed`.
+    pub(crate) fn is_revert(&self) -> bool {
+        let Some(KeyWrite::Txn(txn)) = self.key_write() else { return false };
+        txn.compares_changes()
     }
 
     pub fn is_key_write(&self) -> bool {
@@ -155,6 +166,7 @@ impl Command {
             Command::LeaseCheckpoint { .. } => "LeaseCheckpoint",
             Command::Alarm(_) => "Alarm",
             Command::Load(_) => "Load",
+            Command::Audit(_) => "Audit",
             Command::SkipRevisions { .. } => "SkipRevisions",
             Command::Migration(_) => "Migration",
             Command::Auth(command) => command.name(),
@@ -239,6 +251,9 @@ pub enum CompareTarget {
     Mod(i64),
     Value(Bytes),
     Lease(i64),
+    /// The revision of a single key's last change, which may be its deletion. For a key without a
+    /// trace, that is the compact revision. etcd has no such target; a revert uses it.
+    Changed(i64),
     /// A target that this release does not know. It compares as equal, as in etcd.
     Unknown,
 }
@@ -255,6 +270,15 @@ pub struct TxnRequest {
     pub compare: Vec<Compare>,
     pub success: Vec<RequestOp>,
     pub failure: Vec<RequestOp>,
+}
+
+impl TxnRequest {
+    fn compares_changes(&self) -> bool {
+        let is_nested =
+            |op: &RequestOp| matches!(op, RequestOp::Txn(txn) if txn.compares_changes());
+        self.compare.iter().any(|compare| matches!(compare.target, CompareTarget::Changed(_)))
+            || self.success.iter().chain(&self.failure).any(is_nested)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -69,3 +69,6 @@ pub(crate) const EXPANSION_MAX: usize = 32;
 
 /// Bytes of values that are compressed in about one time slice.
 pub const COMPRESSION_STEP_BYTES: usize = 128 << 10;
+
+/// Maximum number of revisions whose origins one request can ask for.
+pub const ORIGINS_MAX: usize = 10_000;

@@ -4,6 +4,8 @@
 //! Nothing here does I/O, allocates implicitly or defines an encoding. The wire and disk formats
 //! live in `codec` and `api`, so that they change only on purpose.
 
+pub mod audit;
+mod audited;
 pub mod auth;
 pub mod command;
 pub(crate) mod compressed;

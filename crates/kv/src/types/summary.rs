@@ -19,7 +19,7 @@ impl fmt::Display for Key<'_> {
     }
 }
 
-fn range(range: &KeyRange) -> String {
+pub fn range(range: &KeyRange) -> String {
     let mut text = format!("key:{}", Key(&range.key));
     if !range.is_single() {
         let _ = write!(text, " range_end:{}", Key(&range.end));

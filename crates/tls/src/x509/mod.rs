@@ -237,6 +237,8 @@ impl CertificateSummary {
             serial: certificate.serial.clone(),
             dns_names: certificate.extensions.names.dns.clone(),
             addresses: certificate.extensions.names.addresses.clone(),
+            not_before: certificate.not_before,
+            not_after: certificate.not_after,
         }
     }
 

@@ -133,6 +133,7 @@ fn compares(compare: &Compare, state: &State) -> Option<bool> {
     let order = match &compare.target {
         CompareTarget::Version(_) if state.is_version_unknown => return None,
         CompareTarget::Value(_) if state.is_value_unknown => return None,
+        CompareTarget::Changed(_) => return None,
         CompareTarget::Version(with) => state.version.cmp(with),
         CompareTarget::Create(with) => number(state.create, *with)?,
         CompareTarget::Mod(with) => number(state.modified, *with)?,

@@ -7,6 +7,7 @@ use super::KeyspacesService;
 use crate::api::admission::authentication::caller_of;
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::services::access::{KeyspaceAccess, MayLag};
+use crate::api::services::audit;
 use crate::api::services::watch::large_events::interrupted;
 use crate::api::step_stream::unfold;
 use crate::member::WatchStream;
@@ -85,6 +86,12 @@ impl KeyspacesService {
 
         if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
             return Ok(remote.probe(request).await?.into_inner());
+        }
+
+        if !params.origins.is_empty() {
+            let local_replica = self.local_replica(group).await?;
+            let origins = audit::origins(&local_replica, params.origins.clone()).await?;
+            return Ok(pb::KeyspaceProbeResponse { origins, ..Default::default() });
         }
 
         let cluster_id = keyspace_id(self.node.cluster_id(), group).0;
@@ -202,6 +209,10 @@ fn add_details(
         return Ok(response);
     }
 
+    if let Some(after) = params.events_after {
+        response.events = audit::events(view, after)?;
+    }
+
     let leases = view.leases()?;
     let mut digest = Context::new(&SHA256);
     for lease in &leases {
@@ -241,6 +252,9 @@ struct Feed {
 impl Feed {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
+            if !self.node.is_listed() {
+                return Err(ApiError::KeyspaceNotFound.into());
+            }
             if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
                 probe("backup/feed-ends-for-moved-keyspace");
                 return Err(ApiError::KeyspaceElsewhere.into());

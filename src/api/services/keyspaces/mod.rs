@@ -24,6 +24,7 @@ use quorate_etcd_api::proto::etcdserverpb::{SnapshotResponse, WatchResponse};
 use quorate_etcd_api::proto::quorate as pb;
 use quorate_etcd_api::proto::quorate::keyspaces_server::Keyspaces;
 use quorate_kv::codec::load::decode_chunk;
+use quorate_kv::types::audit::AuditCommand;
 use quorate_kv::types::keyspace::keyspace_id;
 use quorate_kv::types::keyspace::{Limit, LoadId, is_keyspace_name};
 use quorate_kv::types::reply::ClusterReply;
@@ -98,6 +99,31 @@ impl KeyspacesService {
         self.node.propose_cluster(mark_deleted).await.map(drop)
     }
 
+    async fn load_audit(
+        &self,
+        group: GroupId,
+        request: Request<pb::KeyspaceLoadRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
+            return Ok(Response::new(remote.load(request).await?.into_inner()));
+        }
+
+        let pb::KeyspaceLoadRequest { cluster_id, audit, .. } = request.into_inner();
+        let local_replica = self.local_replica(group).await?;
+        if local_replica.cluster_id().0 != cluster_id {
+            return Err(ApiError::KeyspaceNotFound.into());
+        }
+
+        // In any other phase, this is a repetition.
+        if self.phase(group) == Phase::Loading {
+            let rows = audit.into_iter().map(|row| (row.key, row.value)).collect();
+            local_replica.propose(Command::Audit(AuditCommand::LoadRows(rows).into())).await?;
+        }
+        Ok(Response::new(self.describe_local(group)?))
+    }
+
     async fn export_keyspace(
         &self,
         request: Request<pb::KeyspaceExportRequest>,
@@ -169,11 +195,8 @@ impl KeyspacesService {
         let GroupStats { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
         Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..replicated })
     }
-}
 
-#[async_trait]
-impl Keyspaces for KeyspacesService {
-    async fn create(
+    async fn create_keyspace(
         &self,
         request: Request<pb::KeyspaceCreateRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
@@ -229,6 +252,48 @@ impl Keyspaces for KeyspacesService {
         Ok(Response::new(keyspace))
     }
 
+    async fn change_keyspace(
+        &self,
+        request: Request<pb::KeyspaceChangeRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits, copies, pins } =
+            request.get_ref().clone();
+        let phase = phase.map(phase_from_proto).transpose()?;
+        let limits = limits.map(limits_from_proto).transpose()?;
+
+        let group = self.find(&name).await?;
+        if phase.is_some() && self.phase(group) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+
+        if let Some(copies) = copies.or((!pins.is_empty()).then_some(pins.len() as u64)) {
+            let pins = pins.into_iter().map(NodeId).collect();
+            self.place(PlaceCommand::Want { group, copies, pins }).await?;
+        }
+        if let Some(limits) = limits {
+            let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
+            self.node.propose_cluster(ClusterCommand::SetLimits { group, limits }).await?;
+        }
+        self.node
+            .propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase })
+            .await?;
+        Ok(Response::new(self.describe(group, &request).await?))
+    }
+}
+
+#[async_trait]
+impl Keyspaces for KeyspacesService {
+    async fn create(
+        &self,
+        request: Request<pb::KeyspaceCreateRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, copies, .. } =
+            request.get_ref();
+        let name = name.clone();
+        let detail = format!("quota={quota_bytes} replicas={copies} restored={to_load}");
+        self.node.audited(("keyspace create", &name, &detail), self.create_keyspace(request)).await
+    }
+
     async fn list(
         &self,
         request: Request<pb::KeyspaceListRequest>,
@@ -257,28 +322,9 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceChangeRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
-        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits, copies, pins } =
-            request.get_ref().clone();
-        let phase = phase.map(phase_from_proto).transpose()?;
-        let limits = limits.map(limits_from_proto).transpose()?;
-
-        let group = self.find(&name).await?;
-        if phase.is_some() && self.phase(group) == Phase::Loading {
-            return Err(ApiError::KeyspaceLoading.into());
-        }
-
-        if let Some(copies) = copies.or((!pins.is_empty()).then_some(pins.len() as u64)) {
-            let pins = pins.into_iter().map(NodeId).collect();
-            self.place(PlaceCommand::Want { group, copies, pins }).await?;
-        }
-        if let Some(limits) = limits {
-            let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
-            self.node.propose_cluster(ClusterCommand::SetLimits { group, limits }).await?;
-        }
-        self.node
-            .propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase })
-            .await?;
-        Ok(Response::new(self.describe(group, &request).await?))
+        let name = request.get_ref().name.clone();
+        let detail = describe_change(request.get_ref());
+        self.node.audited(("keyspace change", &name, &detail), self.change_keyspace(request)).await
     }
 
     async fn sites(
@@ -291,7 +337,13 @@ impl Keyspaces for KeyspacesService {
             }
             pb::SitesRequest { member, zone, drained: is_drained } => {
                 let member = NodeId(member);
-                self.place(PlaceCommand::Mark { member, zone, is_drained, is_full: None }).await?;
+                let zoned = zone.as_ref().map(|zone| format!("zone={zone}"));
+                let drained = is_drained.map(|is_drained| format!("drained={is_drained}"));
+                let detail = Vec::from_iter(zoned.into_iter().chain(drained)).join(" ");
+
+                let mark = PlaceCommand::Mark { member, zone, is_drained, is_full: None };
+                let change = async { Ok(self.place(mark).await?) };
+                self.node.audited(("member update", &member.to_string(), &detail), change).await?;
             }
         }
         let moving =
@@ -303,10 +355,16 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<pb::KeyspaceDeleteRequest>,
     ) -> Result<Response<pb::KeyspaceDeleteResponse>, Status> {
-        let was_there = match self.remove(request.into_inner()).await {
-            Err(ApiError::KeyspaceNotFound) => false,
-            done => done.map(|()| true)?,
+        let request = request.into_inner();
+        let (name, detail) = (request.name.clone(), format!("now={}", request.now));
+        let delete = async {
+            match self.remove(request).await {
+                Err(ApiError::KeyspaceNotFound) => Ok(false),
+                done => Ok(done.map(|()| true)?),
+            }
         };
+
+        let was_there = self.node.audited(("keyspace delete", &name, &detail), delete).await?;
         Ok(Response::new(pb::KeyspaceDeleteResponse { was_there }))
     }
 
@@ -337,6 +395,10 @@ impl Keyspaces for KeyspacesService {
         mut request: Request<pb::KeyspaceLoadRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
         let group = self.find(&request.get_ref().name).await?;
+        if !request.get_ref().audit.is_empty() {
+            return self.load_audit(group, request).await;
+        }
+
         let piece = decode_chunk(&mut Reader::new(&request.get_ref().piece));
         let mut piece = piece.map_err(|_| ApiError::BadPiece)?;
 
@@ -370,6 +432,27 @@ impl Keyspaces for KeyspacesService {
         }
         Ok(Response::new(self.describe_local(group)?))
     }
+}
+
+/// Returns the settings that a request changes, for its record.
+fn describe_change(request: &pb::KeyspaceChangeRequest) -> String {
+    let limits = request.limits.unwrap_or_default();
+    let numbers = [
+        ("quota", request.quota_bytes),
+        ("replicas", request.copies),
+        ("keys", limits.keys),
+        ("leases", limits.leases),
+        ("watchers", limits.watchers),
+        ("requests-per-second", limits.requests_per_second),
+        ("bytes-per-second", limits.bytes_per_second),
+        ("history-ms", limits.history_ms),
+        ("history-revisions", limits.history_revisions),
+    ];
+
+    let numbers = numbers.iter().filter_map(|(name, value)| Some(format!("{name}={}", (*value)?)));
+    let state = request.phase.map(|_| format!("state={}", request.phase().as_str_name()));
+    let pins = request.pins.iter().map(|id| format!("member={id:x}"));
+    Vec::from_iter(numbers.chain(state).chain(pins)).join(" ")
 }
 
 fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, Status> {

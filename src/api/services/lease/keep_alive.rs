@@ -83,7 +83,7 @@ impl KeepAlive {
         let inbox = &mut self.inbox;
         if inbox.batch.requests.is_empty() && inbox.end.is_none() {
             biased_select! {
-                () = inbox.receive() => {},
+                () = inbox.receive(node) => {},
                 () = &mut self.leader_lost => inbox.end = Some(Err(ApiError::NoLeader.into())),
                 () = &mut self.member_stops => inbox.end = Some(Err(ApiError::Stopped.into())),
             }
@@ -156,10 +156,11 @@ struct Inbox {
 }
 
 impl Inbox {
-    async fn receive(&mut self) {
+    async fn receive(&mut self, node: &KeyspaceAccess) {
         match self.requests.message().await {
             Ok(Some(request)) => {
                 self.counters.received(KEEP_ALIVE);
+                node.count_message();
                 self.batch.push(LeaseId(request.id));
             }
             end => self.end = Some(end.map(drop)),
@@ -176,7 +177,7 @@ impl Inbox {
         let receiving = async {
             let mut time_slice = TimeSlice::begin(node);
             while self.end.is_none() && self.batch.requests.len() < BATCH_MAX {
-                self.receive().await;
+                self.receive(node).await;
                 time_slice.yield_if_over(node).await;
             }
             future::pending().await

@@ -26,7 +26,7 @@ fn compress_with(codec: Codec, command: &Command, request_bytes_max: usize) -> C
 }
 
 fn through_log(command: &Command) -> Option<Command> {
-    match decode_proposal(&encode_request(ID, None, command)).ok()?.command {
+    match decode_proposal(&encode_request(ID, None, None, command)).ok()?.command {
         AnyCommand::Keyspace(command) => Some(command),
         AnyCommand::Root(_) => None,
     }
@@ -75,7 +75,7 @@ fn a_large_compressed_txn_is_applied_in_as_many_steps() {
     let steps = |write: Command| {
         let mut keyspace = Fixture::new().keyspace;
         let at = ApplyContext { index: LogIndex(1), term: Term(1) };
-        (1..).find(|_| keyspace.apply_step(None, &write, &at, 90).unwrap().is_some())
+        (1..).find(|_| keyspace.apply_step(None, None, &write, &at, 90).unwrap().is_some())
     };
 
     assert_eq!(steps(large_txn()), Some(10));
@@ -96,7 +96,7 @@ fn an_unwatched_large_value_is_counted_but_not_decompressed() {
 #[test]
 fn a_command_takes_bytes_in_proportion_to_what_it_expands_to() {
     let write = compress(&put("a", &"x".repeat(1 << 20)), usize::MAX);
-    let encoded = encode_request(ID, None, &write);
+    let encoded = encode_request(ID, None, None, &write);
 
     let least = (1 << 20) / EXPANSION_MAX;
     assert!((least..least + 32).contains(&encoded.len()));
@@ -183,7 +183,7 @@ fn the_state_hash_covers_the_value_however_it_is_stored() {
 #[test]
 fn a_write_near_a_limit_or_without_a_gain_is_left_alone() {
     let write = put("a", &text(1));
-    let bytes = encode_request(ID, None, &write).len();
+    let bytes = encode_request(ID, None, None, &write).len();
     assert_eq!(compress(&write, bytes - 1), write);
     assert_ne!(compress(&write, bytes + 10), write);
 

@@ -1,5 +1,6 @@
 //! Tests of the keyspace against etcd's semantics and a naive model, with their shared helpers.
 
+mod audit;
 mod compaction;
 mod compressed_commands;
 mod compression;

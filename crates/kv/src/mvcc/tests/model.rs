@@ -280,6 +280,7 @@ impl Model {
             Command::Load(_) | Command::Migration(_) | Command::SkipRevisions { .. } => {
                 unreachable!("compared with its source instead: see `import` and `replica`")
             }
+            Command::Audit(_) => unreachable!("see `audit`"),
             Command::LeaseCheckpoint { remaining, leader } => {
                 if leader.is_some_and(|leader| leader.term != Term(1)) {
                     return Err(ApiError::NotLeader);
@@ -448,6 +449,7 @@ fn holds(compare: &Compare, kv: Option<&KeyValue>) -> bool {
         CompareTarget::Value(_) if kv.is_none() => return false,
         CompareTarget::Value(with) => of.value.cmp(with),
         CompareTarget::Unknown => Ordering::Equal,
+        CompareTarget::Changed(_) => unreachable!("see `revert`"),
     };
     match compare.result {
         CompareResult::Equal => order.is_eq(),

@@ -208,6 +208,7 @@ fn check_leases(fixture: &Fixture, model: &Model) {
         .iter()
         .map(|(id, (ttl_seconds, remaining_seconds))| LeaseInfo {
             id: *id,
+            author: Default::default(),
             ttl_seconds: *ttl_seconds,
             remaining_seconds: *remaining_seconds,
             granted: view.lease(*id, false).unwrap().unwrap().granted,

@@ -24,7 +24,7 @@ fn in_steps(
     fixture.index += 1;
     let at = ApplyContext { index: LogIndex(fixture.index), term: Term(1) };
     for steps in 1.. {
-        let done = fixture.keyspace.apply_step(None, command, &at, budget).unwrap();
+        let done = fixture.keyspace.apply_step(None, None, command, &at, budget).unwrap();
         if let Some((mut applied, unreported)) = done {
             if let Ok(reply) = &mut applied.reply {
                 complete(reply, std::mem::take(&mut applied.late)).unwrap();
@@ -79,7 +79,7 @@ fn a_watcher_that_arrives_between_steps_is_not_promised_previous_values() {
     let at = ApplyContext { index: LogIndex(fixture.index + 1), term: Term(1) };
     fixture.keyspace.want_prev_kv(false);
     let applied = loop {
-        match fixture.keyspace.apply_step(None, &delete("k", "l"), &at, 5).unwrap() {
+        match fixture.keyspace.apply_step(None, None, &delete("k", "l"), &at, 5).unwrap() {
             Some((applied, _)) => break applied,
             None => fixture.keyspace.want_prev_kv(true),
         }

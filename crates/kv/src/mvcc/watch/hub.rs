@@ -307,6 +307,10 @@ impl Hub {
         self.watchers.len()
     }
 
+    pub fn watchers_of(&self, id: StreamId) -> usize {
+        self.streams.get(&id).map_or(0, |stream| stream.watchers.len())
+    }
+
     /// Opens a stream. The caller chooses `id` and must never reuse it.
     pub fn open_stream(&mut self, id: StreamId) {
         let old = self.streams.insert(id, Stream::default());
