@@ -467,6 +467,8 @@ mod tests {
         let mut declared = BTreeSet::new();
         for text in [
             include_str!("../../proto/rpc.proto"),
+            include_str!("../../proto/audit.proto"),
+            include_str!("../../proto/clients.proto"),
             include_str!("../../proto/health.proto"),
             include_str!("../../proto/keyspaces.proto"),
             include_str!("../../proto/storage.proto"),

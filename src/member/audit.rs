@@ -2,13 +2,17 @@
 
 use super::{NodeHandle, Shared};
 use futures_util::FutureExt as _;
+use quorate_engine::io::{Mono, biased_select};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_kv::types::audit::{AdminChange, AuditCommand, Author, Origin};
-use quorate_kv::types::{ApiError, Command};
+use quorate_kv::types::{ApiError, Command, GroupId};
 use quorate_kv::{Action, KvAction};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+/// How often the same administrator's access to a keyspace is recorded. Its changes always are.
+const ACCESS_INTERVAL: Duration = Duration::from_secs(600);
 /// The two clocks are read one after the other, so a smaller change of their difference means nothing.
 const OFFSET_TOLERANCE_MS: u64 = 20;
 
@@ -33,6 +37,27 @@ impl NodeHandle {
         self.client().map(|client| client.author.clone()).unwrap_or_default()
     }
 
+    /// Gives a new cluster a moment to leave cluster version 1, so that its first change has an author too.
+    /// That needs all initial members, so one that is missing delays only the first writes.
+    pub(super) async fn wait_for_first_version(&self) {
+        if !self.is_default() || self.view().revision() > 1 {
+            return;
+        }
+
+        let frontend = &self.shared.frontend;
+        let end = *frontend.version_wait_end.get_or_init(|| self.now() + self.election_timeout());
+        loop {
+            let changed = frontend.cluster_changed.notified();
+            if self.cluster_version() > ClusterVersion::V1 || self.now() >= end {
+                return;
+            }
+            biased_select! {
+                () = changed => {},
+                () = self.sleep_until(end) => {},
+            }
+        }
+    }
+
     /// Returns the origin with which `command` is proposed at the cluster version `version`.
     pub(super) fn origin_of(&self, command: &Command, version: ClusterVersion) -> Option<Origin> {
         let is_recorded = version >= ClusterVersion::V6 && command.has_origin();
@@ -51,6 +76,23 @@ impl NodeHandle {
             }
             done => done.map(drop),
         }
+    }
+
+    /// Records that the handle's client acts as the root of a keyspace, unless this member has just done so.
+    /// Each command opens new connections, whose records would push out all others.
+    pub(crate) async fn record_access(&self, group: GroupId, name: &str) -> Result<(), ApiError> {
+        let (accesses, access) =
+            (&self.shared.frontend.recorded_accesses, (self.author().identity, group));
+        let is_recent = |at: &Mono| self.now() < *at + ACCESS_INTERVAL;
+        if lock(accesses).get(&access).is_some_and(is_recent) {
+            return Ok(());
+        }
+
+        self.record(AdminChange::new("keyspace access", name, "", AdminChange::DONE)).await?;
+        let mut accesses = lock(accesses);
+        accesses.retain(|_, at| is_recent(at));
+        accesses.insert(access, self.now());
+        Ok(())
     }
 
     /// Like `record`, but does not wait, and so needs no quorum.

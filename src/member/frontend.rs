@@ -71,6 +71,9 @@ impl KvFrontend {
             connections: Default::default(),
             wall_offset_ms: AtomicU64::new(0),
             last_refusal: Default::default(),
+            version_wait_end: Default::default(),
+            cluster_changed: Default::default(),
+            recorded_accesses: Default::default(),
             default_permits: Default::default(),
             long_commands: Default::default(),
             sources: Default::default(),
@@ -176,8 +179,10 @@ impl Frontend for KvFrontend {
     }
 
     fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
-        if let Observation::Published(job, _) = observation {
-            shared.frontend.long_commands.end(job);
+        match observation {
+            Observation::Published(job, _) => shared.frontend.long_commands.end(job),
+            Observation::GroupChanged(None) => shared.frontend.cluster_changed.notify_waiters(),
+            _ => {}
         }
         observer::observe(shared, observation);
     }

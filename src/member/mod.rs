@@ -50,9 +50,11 @@ pub use watches::{WatchRegistry, WatchStream};
 
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
+use bytes::Bytes;
 use handle::RequestLimits;
 use keyspace_limits::KeyspaceLimiter;
 use long_reads::LongReadQueue;
+use quorate_engine::io::Mono;
 use quorate_engine::runtime::wake_queue::WakeQueue;
 use quorate_engine::transport::handshake::Fingerprint;
 use quorate_kv::mvcc::Keyspace;
@@ -60,7 +62,7 @@ use quorate_kv::types::audit::{AdminChange, Author};
 use quorate_kv::types::{ClusterId, GroupId, LogIndex, NodeId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokens::Tokens;
 use tokio::sync::{Notify, Semaphore};
 
@@ -96,6 +98,11 @@ pub struct KvFrontend {
     wall_offset_ms: AtomicU64,
     /// The last change of the cluster that was refused, and who has asked for it.
     last_refusal: Mutex<Option<(Author, AdminChange)>>,
+    /// Until when the first writes of a new cluster wait for its version.
+    version_wait_end: OnceLock<Mono>,
+    cluster_changed: Notify,
+    /// When each administrator's identity was last recorded for a keyspace.
+    recorded_accesses: Mutex<BTreeMap<(Bytes, GroupId), Mono>>,
     default_permits: keyspace_limits::Permits,
     long_commands: long_commands::LongCommands,
     sources: sources::Sources,

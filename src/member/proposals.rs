@@ -26,6 +26,9 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Response, ApiError> {
+        if self.cluster_version() == ClusterVersion::V1 && command.has_origin() {
+            Box::pin(self.wait_for_first_version()).await;
+        }
         let permits = self.admit(caller.is_some(), &command).await?;
 
         let group = self.slot.group;

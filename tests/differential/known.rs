@@ -48,6 +48,12 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
+        rpc: "Auth/AuthStatus",
+        what: "who may ask",
+        why: "3.7 answers everyone; 3.5 only root",
+        matches_difference: |etcd, ours| matches!((etcd, ours), (Answer::Refused(..), Answer::Reply(Reply::AuthStatus(it))) if it.enabled),
+    },
+    Known {
         rpc: "Cluster/MemberList",
         what: "peer URLs, in a further keyspace",
         why: "how members reach each other is none of its clients' business",

@@ -1,154 +1,23 @@
 //! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
+mod browser;
+mod commands;
+mod faults;
 mod foreign_pages;
+mod incidents;
 
-use crate::diagnostics::verdict::{IGNORED, Verdict, two_leaders};
-use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get};
+use crate::diagnostics::verdict::{Verdict, two_leaders};
+use crate::harness::{Cluster, http_get};
 use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use browser::Browser;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;
 use quorate_test_support::wait;
-use serde_json::{Value, json};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use serde_json::json;
 use std::time::Instant;
-
-/// A headless Chromium, controlled through chromedriver's WebDriver API.
-struct Browser {
-    driver: Child,
-    web: HttpClient,
-    session: String,
-}
-
-impl Browser {
-    fn open() -> Browser {
-        let port = free_port();
-        let mut driver = Command::new("chromedriver");
-        driver.arg(format!("--port={port}")).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver = driver.spawn().expect("chromedriver starts (Debian package chromium-driver)");
-        let web = HttpClient::new(&format!("127.0.0.1:{port}"));
-        let mut browser = Browser { driver, web, session: String::new() };
-        wait::until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
-        let names = "--host-resolver-rules=MAP *.test 127.0.0.1";
-        let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1280,900", names];
-        let options = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": { "args": args } } } });
-        let answer = browser.request("", &options);
-        browser.session = format!("/{}", answer["sessionId"].as_str().expect("a session"));
-        browser
-    }
-
-    fn request(&self, path: &str, body: &Value) -> Value {
-        let path = format!("/session{}{path}", self.session);
-        let answer = self.web.request("POST", &path, &body.to_string());
-        assert_eq!(answer.status, 200, "{path}: {}", answer.body);
-        answer.json()["value"].clone()
-    }
-    fn run(&self, script: &str, args: &[&str]) -> Value {
-        self.request("/execute/sync", &json!({ "script": script, "args": args }))
-    }
-
-    fn go(&self, url: &str) {
-        self.request("/url", &json!({ "url": url }));
-    }
-    fn text(&self) -> String {
-        let text = self.run("return document.body.innerText", &[]);
-        text.as_str().expect("text").to_string()
-    }
-    /// Waits until the page's text contains all of `texts`.
-    fn shows(&self, texts: &[&str]) {
-        wait::until(&format!("the page shows {texts:?}"), || {
-            let text = self.text();
-            wait::require(texts.iter().all(|part| text.contains(part)), || text)
-        });
-    }
-    /// Waits for a link or a button labelled `name`, and clicks it.
-    fn click(&self, name: &str) {
-        let script = "const all = [...document.querySelectorAll('a, button')];
-                      const one = all.find((one) => one.innerText.trim().toLowerCase() === arguments[0].toLowerCase());
-                      one?.click(); return !!one;";
-        wait::until(name, || self.run(script, &[name]) == true);
-    }
-    fn fill(&self, selector: &str, value: &str) {
-        let script = "const one = document.querySelector(arguments[0]);
-                      if (one) { one.value = arguments[1]; for (const kind of ['input', 'change']) one.dispatchEvent(new Event(kind, { bubbles: true })); }
-                      return !!one;";
-        wait::until(selector, || self.run(script, &[selector, value]) == true);
-    }
-    /// Waits until the page lists the same problems and remedies as `diagnose`.
-    fn agrees_with(&self, diagnose: impl Fn() -> Verdict) {
-        let script = "return [...document.querySelectorAll('.wrong li')]
-                      .filter((it) => !arguments[0].split(' ').includes(it.dataset.kind))
-                      .map((it) => it.innerText.trim())";
-        let begun = Instant::now();
-        loop {
-            let (shown, verdict) = (self.run(script, &[IGNORED]), diagnose());
-            let shown = shown.as_array().expect("a list");
-            let is_same = |(shown, [kind, problem, remedy]): (&Value, &[String; 3])| {
-                // A browser words connection errors in its own way.
-                let start = problem.split_once(": ").filter(|_| kind == "unreachable");
-                let shown = shown.as_str().expect("text");
-                let plain = |text: &str| text.replace('`', "");
-                shown.starts_with(&plain(start.map_or(problem.as_str(), |it| it.0)))
-                    && shown.contains(&plain(remedy))
-            };
-            if shown.len() == verdict.problems.len()
-                && shown.iter().zip(&verdict.problems).all(is_same)
-            {
-                return;
-            }
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "{shown:#?}\n{verdict:#?}");
-        }
-    }
-    fn log_in(&self, name: &str, password: &str) {
-        self.click("Log in");
-        self.fill("input[name=name]", name);
-        self.fill("input[name=password]", password);
-        self.run("document.querySelector('form.sign-in button').click()", &[]);
-        self.shows(&[&format!("{name} Log out")]);
-    }
-    /// Saves a snapshot from the backups tab, and returns the file that the page offers for download.
-    fn download_snapshot(&self) -> String {
-        self.download_with("Save a snapshot")
-    }
-    fn download_with(&self, button: &str) -> String {
-        self.run(
-            "window.saved = null;
-             HTMLAnchorElement.prototype.click = function () {
-               this.download ? (window.file = this.download) : HTMLElement.prototype.click.call(this);
-             };
-             URL.createObjectURL = (blob) => (blob.text().then((text) => (window.saved = text)), '#');",
-            &[],
-        );
-        self.click(button);
-        wait::until("the download", || self.run("return window.saved !== null", &[]) == true);
-        let saved = self.run("return `${file} ${saved.replace(/[^ -~]+/g, ' ')}`", &[]);
-        saved.as_str().expect("text").to_string()
-    }
-    /// Writes `NAME.png` into the directory that `QUORATE_SCREENSHOTS` names, if it is set.
-    fn screenshot(&self, name: &str) {
-        let Some(dir) = std::env::var_os("QUORATE_SCREENSHOTS") else { return };
-        let answer =
-            self.web.request("GET", &format!("/session{}/screenshot", self.session), "").json();
-        let png =
-            BASE64_STANDARD.decode(answer["value"].as_str().expect("an image")).expect("base64");
-        std::fs::write(Path::new(&dir).join(format!("{name}.png")), png)
-            .expect("the directory exists");
-    }
-}
-
-impl Drop for Browser {
-    fn drop(&mut self) {
-        // Deleting the session closes the browser.
-        if !self.session.is_empty() && !std::thread::panicking() {
-            self.web.request("DELETE", &format!("/session{}", self.session), "");
-        }
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
-    }
-}
 
 #[requires(quorate, chromedriver, etcdctl)]
 #[test]
@@ -188,13 +57,14 @@ fn a_cluster_in_a_browser() {
     browser.fill(".key textarea", "mine");
     run(&["put", "app/one/b", "theirs"]);
     browser.click("Save");
-    browser.shows(&["Another client has modified", "theirs"]);
+    browser.shows(&["The key has changed meanwhile", "theirs"]);
     browser.click("Overwrite");
+    browser.click("Overwrite it");
     browser.shows(&["version\n4"]);
     assert_eq!(ctl.run(&["get", "app/one/b", "--print-value-only"]).stdout, "mine\n");
     browser.click("Delete");
-    browser.click("Delete this key?");
-    browser.shows(&["This key no longer exists"]);
+    browser.click("Delete this key");
+    browser.shows(&["This key does not exist"]);
 
     // With auth enabled, a user sees only the keys that their roles permit.
     for args in [
@@ -209,16 +79,13 @@ fn a_cluster_in_a_browser() {
         run(args);
     }
     browser.go(&format!("{console}#keys"));
-    browser.run("location.reload()", &[]);
-    browser.shows(&["user name is empty"]);
-    browser.click("Log in");
     browser.fill("input[name=name]", "eve");
     browser.fill("input[name=password]", "wrong");
     browser.run("document.querySelector('form.sign-in button').click()", &[]);
-    browser.shows(&["invalid user ID or password"]);
+    browser.shows(&["The user name or the password is wrong"]);
     browser.fill("input[name=password]", "pw");
     browser.run("document.querySelector('form.sign-in button').click()", &[]);
-    browser.shows(&["eve", "permission denied"]);
+    browser.shows(&["as eve", "You may read: prefix app/"]);
     browser.click("users");
     browser.shows(&["reader", "read prefix app/"]);
     browser.go(&format!("{console}#keys/app%2F"));
@@ -226,7 +93,9 @@ fn a_cluster_in_a_browser() {
     browser.click("New key");
     browser.fill(".new textarea", "x");
     browser.click("Create");
-    browser.shows(&["permission denied"]);
+    browser.shows(&["Your roles do not permit this"]);
+    browser.run("window.confirm = () => true", &[]);
+    browser.click("Cancel");
 }
 
 #[requires(quorate, chromedriver)]
@@ -261,6 +130,7 @@ fn unhealthy_keyspaces_are_named() {
         "keyspace staging has no reachable replica",
         "keyspace shop has no quorum",
         "m3 is unreachable",
+        "this browser gets no answer",
     ]);
     browser.agrees_with(|| Verdict::of(&first.client(), &[]));
     browser.screenshot("cluster");
@@ -269,7 +139,7 @@ fn unhealthy_keyspaces_are_named() {
     assert!(page.1.starts_with("# "), "{page:?}");
     browser.click("backups");
     browser.click("Save a snapshot");
-    browser.shows(&["the snapshot would be incomplete", "staging"]);
+    browser.shows(&["he snapshot would be incomplete", "staging"]);
     assert!(browser.download_with("Save what is available").contains("-incomplete.db "));
     browser.shows(&["The snapshot is incomplete", "staging", "--allow-incomplete"]);
     browser.screenshot("backups");
@@ -375,12 +245,11 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     browser.click("Create");
     browser.click("added");
     browser.shows(&["History", "in the console"]);
-    browser.screenshot("keys");
     assert_eq!(ok(member, &["--keyspace=shop", "get", "added"]), "added\nin the console\n");
     assert_eq!(ok(member, &["get", "added"]), "");
 
     browser.click("watch");
-    browser.shows(&["watchers in shop\nm2\t1"]);
+    browser.shows(&["Watching"]);
     ok(member, &["put", "event-of-default", "1"]);
     ok(member, &["--keyspace=shop", "put", "event-of-shop", "2"]);
     browser.shows(&["event-of-shop"]);
@@ -413,10 +282,11 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     // A user of a named keyspace may not list the keyspaces, so the console lets that user type the
     // keyspace's name.
     browser.go(&format!("{console}#keys"));
+    browser.shows(&["Log in to the keyspace default"]);
     browser.fill("input[name=keyspace]", "typo");
-    browser.shows(&["keyspace not found"]);
+    browser.shows(&["There is no keyspace of this name"]);
     browser.fill("input[name=keyspace]", "shop");
-    browser.shows(&["user name is empty"]);
+    browser.shows(&["Log in to the keyspace shop"]);
     browser.log_in("root", "of-shop");
     browser.shows(&["key-of-shop"]);
     browser.click("users");
@@ -430,18 +300,18 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
     browser.click("backups");
     assert!(is_shop_alone(&browser.download_snapshot()));
 
+    // The cluster's root can act as the root of a keyspace.
+    browser.click("Log out");
     browser.click("keyspaces");
-    browser.shows(&["Cannot list the keyspaces"]);
+    browser.shows(&["Log in to the keyspace default"]);
     browser.log_in("root", "of-default");
     browser.click("shop");
-    browser.shows(&["key-of-shop"]);
-    // The cluster's root cannot read a tenant's keys in the console, but can export them.
-    browser.click("Log out");
-    browser.shows(&["user name is empty"]);
+    browser.click("Continue as the cluster's administrator");
+    browser.shows(&["key-of-shop", "In shop as root (administrator)"]);
     browser.click("backups");
     assert!(is_shop_alone(&browser.download_snapshot()));
     browser.fill("select[name=keyspace]", "default");
-    browser.shows(&["root Log out"]);
+    browser.shows(&["In default as root"]);
     assert!(browser.download_snapshot().contains("key-of-default"));
 }
 
@@ -471,7 +341,8 @@ fn a_slow_cluster_is_not_taken_for_an_unreachable_one() {
           await new Promise((done) => setTimeout(done, url.includes('kv/put') ? 11000 : 2500));
           return fetchNow(url, options);
         };
-        import('/console/api.js').then(({ ask }) => ask('kv/put', { key: 'aw==' }))
+        import('/console/session.js')
+          .then(({ Session }) => new Session('', { keyspace: 'default' }).write('kv/put', { key: 'aw==' }))
           .then(() => (window.put = 'done'), (error) => (window.put = error.message));";
     browser.run(delay, &[]);
 

@@ -4,7 +4,6 @@
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 /// A response with its complete body.
 pub struct Response {
@@ -41,7 +40,7 @@ impl HttpClient {
     /// Sends a request, and reads the response's status line and headers.
     pub fn open(&self, method: &str, path: &str, body: &str) -> Stream {
         let mut socket = TcpStream::connect(&self.address).expect("the server accepts");
-        socket.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+        socket.set_read_timeout(Some(crate::harness::WAIT_TIMEOUT)).expect("a timeout");
         let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {}\r\n", self.address);
         for (name, value) in &self.headers {
             head.push_str(&format!("{name}: {value}\r\n"));

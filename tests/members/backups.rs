@@ -215,7 +215,7 @@ fn the_status_of_a_file_is_that_of_what_it_was_made_of() {
     let state = Status::of_contents(Contents::from_applier(old.applier(id))).unwrap();
     assert_eq!(file, state);
     assert_eq!(file.revision, old.view(id, ROOT).revision());
-    assert!(file.total_keys > 60, "{file:?}");
+    assert_eq!(file.total_keys, 20);
 }
 
 /// etcd 3.4's compaction removes a tombstone at the compact revision, even if no key version is

@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // QUORATE_REQUIRE_EXTERNAL does not apply to the requirements below. They are properties of the
     // machine, so installing a package cannot satisfy them.
     let machine = [
+        ("firefox", find("geckodriver").is_some(), "needs Firefox, geckodriver and pk12util"),
         ("mount", can_mount(&out), "needs the privilege to mount a tmpfs"),
         ("namespaces", has_namespaces(), "needs unshare, ip and user namespaces"),
         ("host_address", host_name_resolves(), "needs a host name with an IPv4 address"),

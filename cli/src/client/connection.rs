@@ -437,6 +437,8 @@ impl Connection {
         // This URI only sets the request headers. The connector decides which address is dialed.
         let mut builder = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
+            .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
+            .expect("a valid header value")
             // h2 counts the late frames of cancelled requests over the connection's lifetime.
             .http2_max_local_error_reset_streams(None)
             // A large HTTP/2 flow-control window keeps an unread stream from blocking the others.

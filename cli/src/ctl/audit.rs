@@ -24,7 +24,7 @@ use quorate_engine::io::biased_select;
 use quorate_etcd_api::follower::audit::if_recorded;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often the cursor is saved, and how long to wait after a failure.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -166,11 +166,13 @@ impl Audit {
         let create =
             WatchCreateRequest { key: ALL, range_end: ALL, start_revision, ..Default::default() };
         let mut changes = Changes::open(calls.ctl, create).await?;
+        let mut asked = Instant::now();
 
         loop {
             let step = changes.next().await?;
-            if events.is_empty() {
-                events = new_events(calls, lines).await?;
+            let is_due = matches!(step, Step::Current(_)) || asked.elapsed() > INTERVAL / 4;
+            if events.is_empty() && is_due {
+                (events, asked) = (new_events(calls, lines).await?, Instant::now());
             }
 
             match step {

@@ -202,6 +202,17 @@ impl BackupFlags {
 }
 
 impl Backup {
+    /// A port, a host name or a certificate selects a keyspace only in the cluster.
+    pub async fn check_has_one_keyspace(&self) -> Result<(), Failure> {
+        let histories = continuous::list(&self.place.location).await?;
+        if histories.iter().any(|history| history.keyspaces.len() > 1) {
+            let why =
+                "the backup has several keyspaces, so pass --keyspace=NAME or --keyspace=default";
+            return Err(Failure::usage(why));
+        }
+        Ok(())
+    }
+
     /// Passes the changes and events to `visit`, including some before `since`.
     pub async fn read(
         &self,

@@ -42,7 +42,7 @@ pub enum Client {
         #[command(flatten)]
         clients: Clients,
         /// Maximum rate of requests
-        #[arg(long, value_name = "N", group = "limit")]
+        #[arg(long, value_name = "N", group = "limit", value_parser = clap::value_parser!(u64).range(1..))]
         requests_per_second: Option<u64>,
         /// Maximum rate of bytes in writes, responses and watch events, such as 1MB
         #[arg(long, value_name = "SIZE", value_parser = bytes, group = "limit")]

@@ -60,6 +60,9 @@ impl History {
 
         match self.backup.open(ctl)? {
             Some(backup) => {
+                if ctl.keyspace_name().is_none() {
+                    backup.check_has_one_keyspace().await?;
+                }
                 self.read_backup(&backup, KeyRange::new(key, range_end), &mut report).await?
             }
             None => {
@@ -160,6 +163,7 @@ impl Report<'_> {
         self.compact_revision = revision;
         if self.json_events.is_none() {
             say!("revisions before {revision} are compacted");
+            eprintln!("A continuous backup still has them: see --from-backup");
         }
         Ok(())
     }

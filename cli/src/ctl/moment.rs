@@ -9,6 +9,8 @@ use quorate::continuous::format_time;
 use std::str::FromStr;
 use tonic::Code;
 
+const CLOCK_OFFSET_MS_MAX: u64 = 600_000;
+
 /// Milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Instant(pub u64);
@@ -23,15 +25,22 @@ impl FromStr for Instant {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Instant, Self::Err> {
-        if let Some(ago_ms) = go_duration::millis(text) {
-            let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-            return Ok(Instant((now.as_millis() as u64).saturating_sub(ago_ms)));
+        let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        if let Some(ago_ns) = go_duration::nanos(text) {
+            return Ok(Instant(now_ms.saturating_sub(ago_ns / 1_000_000)));
         }
 
         let time = chrono::DateTime::parse_from_rfc3339(text).map_err(|_| {
-            "expected an RFC 3339 time such as 2026-12-17T21:24:40Z, or a duration before now such as 15m"
+            "expected an RFC 3339 time such as 2026-12-17T21:24:40Z, or a duration before now such as 90s, 15m or 48h"
         })?;
-        Ok(Instant(time.timestamp_millis().try_into().unwrap_or(0)))
+
+        // The cluster's clock may be a little ahead. Anything later is probably in the wrong time zone.
+        let time_ms = time.timestamp_millis().try_into().unwrap_or(0);
+        if time_ms > now_ms + CLOCK_OFFSET_MS_MAX {
+            Err("the time is in the future")
+        } else {
+            Ok(Instant(time_ms))
+        }
     }
 }
 
@@ -42,7 +51,10 @@ impl FromStr for Moment {
         match text.parse() {
             Ok(revision @ 1..) => Ok(Moment::Revision(revision)),
             Ok(_) => Err("the first revision is 1".to_string()),
-            Err(_) => text.parse().map(Moment::Time).map_err(|why| format!("{why}, or a revision")),
+            Err(_) => text
+                .parse()
+                .map(Moment::Time)
+                .map_err(|why| format!("{why}. A number is a revision")),
         }
     }
 }
@@ -106,7 +118,7 @@ mod tests {
 
         let [hour_ago, minute_ago] = ["1h", "1m"].map(|text| text.parse::<Instant>().unwrap().0);
         assert!(minute_ago - hour_ago >= 59 * 60_000);
-        for text in ["0", "-3", "", "yesterday", "-5m", "2026-12-17"] {
+        for text in ["0", "-3", "", "yesterday", "-5m", "2026-12-17", "9999-01-01T00:00:00Z"] {
             assert!(text.parse::<Moment>().is_err(), "{text}");
         }
     }

@@ -55,9 +55,9 @@ pub struct Revert {
     /// Make the changes. Otherwise they are only shown
     #[arg(long)]
     yes: bool,
-    /// Also revert keys that have changed again since --until or --undo
-    #[arg(long)]
-    overwrite: bool,
+    /// Also revert keys that have changed again since --until or --undo, but not after REVISION
+    #[arg(long, value_name = "REVISION", require_equals = true, value_parser = value_parser!(i64).range(1..))]
+    overwrite: Option<Option<i64>>,
     /// Restore a key without its lease if that has ended. The key then never expires
     #[arg(long)]
     drop_leases: bool,
@@ -74,6 +74,8 @@ struct Plan {
     range_end: Bytes,
     before: Past,
     after: Past,
+    /// Later changes up to this revision are overwritten.
+    overwrite_until: Option<i64>,
 }
 
 type KeysByAction = BTreeMap<Action, Vec<Bytes>>;
@@ -116,10 +118,7 @@ impl Revert {
         }
 
         match count(&keys, &[Action::Conflict, Action::LeaseEnded]) {
-            left @ 1.. if self.yes => {
-                Err(format!("keys not reverted: {left}. Run the command without --yes to see them")
-                    .into())
-            }
+            left @ 1.. if self.yes => Err(format!("keys not reverted: {left}").into()),
             _ => Ok(()),
         }
     }
@@ -136,11 +135,19 @@ impl Revert {
         let to = self.to.unwrap_or(Moment::Revision(self.undo.unwrap_or_default() - 1));
 
         let before = Past::at(to, &prefix.0, calls, backup.as_ref()).await?;
-        let after = Past::at(until, &prefix.0, calls, backup.as_ref()).await?.without_values();
+        let mut after = Past::at(until, &prefix.0, calls, backup.as_ref()).await?.without_values();
         if before.revision > after.revision {
             return Err(Failure::usage("--to must not be later than --until"));
         }
-        Ok(Plan { key, range_end, before, after })
+        if let Some(backup) = &backup {
+            after.mark_later_changes(&before, &prefix.0, backup).await?;
+        }
+
+        let overwrite_until = match self.overwrite {
+            Some(None) => Some(calls.header(&key).await?.revision),
+            given => given.flatten(),
+        };
+        Ok(Plan { key, range_end, before, after, overwrite_until })
     }
 
     /// Goes through the range, and makes the changes if the number of keys is known from a preview.
@@ -164,7 +171,7 @@ impl Revert {
                 key,
                 range_end: page_end.unwrap_or(&plan.range_end).clone(),
                 apply: previewed.is_some(),
-                overwrite: self.overwrite,
+                overwrite_until: plan.overwrite_until.unwrap_or(0),
                 drop_leases: self.drop_leases,
             };
             let page =
@@ -221,11 +228,8 @@ impl Revert {
         command +=
             &format!(" revert --to={} --until={} --yes", plan.before.revision, plan.after.revision);
 
-        for (flag, is_set) in
-            [(" --overwrite", self.overwrite), (" --drop-leases", self.drop_leases)]
-        {
-            command += if is_set { flag } else { "" };
-        }
+        command.extend(plan.overwrite_until.map(|revision| format!(" --overwrite={revision}")));
+        command.extend(self.drop_leases.then_some(" --drop-leases"));
         for (flag, value) in
             [("from-backup", &self.backup.from_backup), ("history", &self.backup.history)]
         {

@@ -237,9 +237,9 @@ pub struct RevertRequest {
     /// Make the changes. Otherwise they are only reported.
     #[prost(bool, tag = "5")]
     pub apply: bool,
-    /// Also overwrite keys that have changed again since `after`.
-    #[prost(bool, tag = "6")]
-    pub overwrite: bool,
+    /// Also overwrite keys that have changed again since `after`, unless they have changed after this revision too.
+    #[prost(int64, tag = "6")]
+    pub overwrite_until: i64,
     /// Restore a key without its lease if that has ended.
     #[prost(bool, tag = "7")]
     pub drop_leases: bool,
@@ -734,6 +734,9 @@ pub struct Keyspace {
     /// The keyspace's health. Members that run release 0.1 do not set this field.
     #[prost(message, optional, tag = "11")]
     pub health: ::core::option::Option<KeyspaceHealth>,
+    /// The number of active alarms, such as NOSPACE.
+    #[prost(uint64, tag = "12")]
+    pub alarms: u64,
 }
 impl ::prost::Name for Keyspace {
     const NAME: &'static str = "Keyspace";

@@ -68,8 +68,9 @@ fn diagnose(body: &[u8]) -> Result<Value, Status> {
     if !(1..=REPORTS_MAX).contains(&reports.len()) {
         return Err(invalid(format_args!("expected 1 to {REPORTS_MAX} of them")));
     }
+    let keyspace = reports[0]["keyspace"].as_str();
     let reports = reports.iter().map(report).collect::<Result<_, _>>()?;
-    let mut found = Diagnosis::of(&merge(reports), None);
+    let mut found = Diagnosis::of(&merge(reports), keyspace);
     found.problems.truncate(PROBLEMS_MAX);
     Ok(found.json())
 }

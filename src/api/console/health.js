@@ -1,7 +1,12 @@
 // Polls the list of keyspaces and their health. It runs apart from the survey of the members, and falls back to
 // /metrics, so that it keeps reporting while the member serves no request or nobody can authenticate.
 
-import { hex, metrics, page, poll, shownName } from './api.js';
+import { metrics } from './api.js';
+import { visible } from './bytes.js';
+import { hex } from './format.js';
+import { useLoad } from './loading.js';
+
+/** @typedef {import('./session.js').Session} Session */
 
 // It begins once a poll has ended, so polls never pile up on a slow member.
 const INTERVAL_MS = 2_000;
@@ -16,6 +21,7 @@ const INTERVAL_MS = 2_000;
  * @property {string[]} [hosts] Empty for a keyspace that is on every member.
  * @property {string[]} [unreachable]
  * @property {number} [quota] 0 for none.
+ * @property {boolean} [hasAlarm]
  * @property {?{bytes: number, keys: number}} [usage] Null if no replica has reported it.
  */
 
@@ -28,12 +34,12 @@ const INTERVAL_MS = 2_000;
 /** Worst first. */
 export const STATES = ['no-replicas', 'no-quorum', 'no-leader', 'under-replicated', 'healthy'];
 
-/** @returns {Promise<Health>} */
-async function fromStatus() {
-  const answer = await poll('keyspace/status', { serializable: true });
+/** @type {(session: Session) => Promise<Health>} */
+async function fromStatus(session) {
+  const answer = await session.poll('keyspace/status', { serializable: true });
   const names = new Map(answer.members.map(({ ID, name }) => [ID, name]));
   /** @type {(ids?: string[]) => string[]} */
-  const named = (ids = []) => ids.map((id) => shownName(names.get(id) || hex(id))).sort();
+  const named = (ids = []) => ids.map((id) => visible(names.get(id) || hex(id))).sort();
   const keyspaces = (answer.keyspaces ?? []).map(({ name, phase = 'SERVING', health = /** @type {Record<string, any>} */ ({}), ...rest }) => ({
     name,
     phase: phase.toLowerCase(),
@@ -43,17 +49,19 @@ async function fromStatus() {
     hosts: named(rest.placement?.homes),
     unreachable: named(health.unreachable),
     quota: Number(rest.quota_bytes ?? 0),
+    hasAlarm: Boolean(rest.alarms),
     usage: rest.revision ? { bytes: Number(rest.bytes ?? 0), keys: Number(rest.keys ?? 0) } : null,
   }));
   return { keyspaces, error: null };
 }
 
 /**
+ * @param {Session} session
  * @param {Error} error Why the member did not answer the RPC.
  * @returns {Promise<Health>}
  */
-async function fromMetrics(error) {
-  const lines = metrics((await page('/metrics').catch(() => '')) || '');
+async function fromMetrics(session, error) {
+  const lines = metrics(await session.page('/metrics'));
   /** @type {(metric: string) => {labels: string[], value: number}[]} */
   const series = (metric) => lines.flatMap(([name, labels, value]) =>
     (name === metric ? [{ labels: labels.split('"').filter((_, at) => at % 2), value }] : []));
@@ -61,16 +69,6 @@ async function fromMetrics(error) {
   return { keyspaces, error };
 }
 
-/** @param {(health: Health) => void} report Called with each result, for as long as the page is open. */
-export async function pollHealth(report) {
-  for (;;) {
-    let listed = 0;
-    if (!document.hidden) {
-      const health = await fromStatus().catch(fromMetrics);
-      listed = health.keyspaces.length;
-      report(health);
-    }
-    // A list of thousands is megabytes long, so it is fetched less often.
-    await new Promise((done) => setTimeout(done, INTERVAL_MS + listed));
-  }
-}
+/** @type {(session: ?Session) => import('./loading.js').Loading<?Health>} */
+export const useHealth = (session) =>
+  useLoad(async () => session && fromStatus(session).catch((error) => fromMetrics(session, error)), [session], INTERVAL_MS);

@@ -6,8 +6,13 @@
 
 pub mod findings;
 
+use crate::member::NodeHandle;
+use quorate_kv::types::keyspace::DEFAULT_KEYSPACE;
+use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, header};
+
+pub const IDENTITY_PATH: &str = "/console/identity";
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
@@ -33,15 +38,35 @@ macro_rules! manual {
 const FILES: &[(&str, &str, &str)] = &[
     ("/console", "text/html; charset=utf-8", include_str!("index.html")),
     file!("style.css", STYLE),
+    file!("actions.js", SCRIPT),
+    file!("alarms.js", SCRIPT),
     file!("api.js", SCRIPT),
     file!("app.js", SCRIPT),
     file!("backups.js", SCRIPT),
+    file!("bytes.js", SCRIPT),
+    file!("changes.js", SCRIPT),
+    file!("clients.js", SCRIPT),
     file!("cluster.js", SCRIPT),
+    file!("commands.js", SCRIPT),
+    file!("diff.js", SCRIPT),
+    file!("editor.js", SCRIPT),
+    file!("errors.js", SCRIPT),
     file!("findings.js", SCRIPT),
+    file!("format.js", SCRIPT),
     file!("health.js", SCRIPT),
+    file!("history.js", SCRIPT),
+    file!("key.js", SCRIPT),
     file!("keys.js", SCRIPT),
     file!("keyspaces.js", SCRIPT),
+    file!("loading.js", SCRIPT),
+    file!("login.js", SCRIPT),
+    file!("logins.js", SCRIPT),
     file!("parts.js", SCRIPT),
+    file!("place.js", SCRIPT),
+    file!("ranges.js", SCRIPT),
+    file!("revert.js", SCRIPT),
+    file!("session.js", SCRIPT),
+    file!("space.js", SCRIPT),
     file!("survey.js", SCRIPT),
     file!("users.js", SCRIPT),
     file!("watch.js", SCRIPT),
@@ -56,6 +81,8 @@ const FILES: &[(&str, &str, &str)] = &[
     manual!("keyspaces/placement.md"),
     manual!("recovery/README.md"),
     manual!("recovery/copies.md"),
+    manual!("recovery/continuous-backup.md"),
+    manual!("recovery/from-a-backup.md"),
     manual!("recovery/damage.md"),
     manual!("recovery/majority.md"),
     manual!("recovery/one-member.md"),
@@ -75,18 +102,38 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 pub fn file(path: &str) -> Option<Response<Body>> {
     let path = path.strip_suffix('/').unwrap_or(path);
     let (_, kind, text) = FILES.iter().find(|(name, ..)| *name == path)?;
-    let mut response = Response::new(Body::new(text.to_string()));
+    Some(respond(kind, text.to_string()))
+}
+
+/// Tells the page which keyspace its requests reach, and as whom without a password. A client learns both
+/// from its own address and certificate anyway.
+pub fn identity(
+    node: &NodeHandle,
+    keyspace: Option<&str>,
+    certificate: Option<String>,
+) -> Response<Body> {
+    let user = certificate.filter(|name| node.auth().user(name).is_some());
+    let identity = json!({
+        "keyspace": keyspace.unwrap_or(DEFAULT_KEYSPACE),
+        "auth_enabled": node.auth_enabled(),
+        "certificate_user": user.unwrap_or_default(),
+    });
+    respond("application/json", identity.to_string())
+}
+
+fn respond(kind: &'static str, text: String) -> Response<Body> {
+    let mut response = Response::new(Body::new(text));
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, &POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, &"nosniff"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         // Make browsers fetch the files again, because they change when the server is upgraded.
-        (header::CACHE_CONTROL, &"no-cache"),
+        (header::CACHE_CONTROL, "no-cache"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    Some(response)
+    response
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
 // What all members say of themselves, every two seconds, and what is wrong with it.
 
-import { Refused, hex, keyspace, shownName } from './api.js';
+import { visible } from './bytes.js';
 import { diagnose, probeAll, responds } from './findings.js';
+import { hex } from './format.js';
+import { useLoad } from './loading.js';
 
 const EVERY_MS = 2_000;
 const KEPT = 150;
 // Samples that a share of syncs is taken over: a minute.
 const MINUTE = 30;
-
-/// Oldest first.
-export const samples = [];
 
 const sum = (lines, name, part = '') =>
   lines.reduce((all, [n, labels, value]) => (n === name && labels.includes(part) ? all + value : all), 0);
@@ -29,7 +28,7 @@ function p99(now, past) {
 
 function told(report) {
   if (!report) throw new Error('the member has no known client URL');
-  if (report.error) throw Object.assign(report.error, { isRunning: responds(report) && !(report.error instanceof Refused) });
+  if (report.error) throw Object.assign(report.error, { isRunning: responds(report) && !report.error.isRefusal });
   return report;
 }
 
@@ -55,20 +54,16 @@ function sources(reports) {
   return new Map([...phases, ...states]);
 }
 
-function look(past, reports) {
+function look(samples, reports) {
+  const past = samples.at(-1);
   const own = told(reports[0]);
   const members = reports.find(({ list }) => list)?.list.members ?? [];
-  // To ask for them by their RPC is an entry in the log each time.
-  const alarms = own.lines.flatMap(([name, labels]) => {
-    const alarm = name === 'etcd_debugging_server_alarms' && /alarm_type="(\w+)",server_id="(\w+)"/.exec(labels);
-    return alarm ? [{ alarm: alarm[1], memberID: BigInt(`0x${alarm[2]}`).toString() }] : [];
-  });
   const at = Date.now() / 1000;
   const rows = members.map((member) => {
     const supports = own.lines.find(([name, labels]) =>
       name === 'quorate_member_supported_cluster_version' && labels.includes(`Remote="${hex(member.ID)}"`));
     const release = supports && /release="([^"]*)"/.exec(supports[1])[1];
-    const row = { release, supports: supports?.[2], id: member.ID, name: shownName(member.name || 'not started'), learner: member.isLearner };
+    const row = { release, supports: supports?.[2], id: member.ID, name: visible(member.name || 'not started'), listed: member, learner: member.isLearner };
     const before = past?.members.find(({ id }) => id === row.id);
     try {
       const { status, lines, readMs, base } = reach(member, reports);
@@ -81,11 +76,6 @@ function look(past, reports) {
         leads: status.leader === row.id,
         requests: before?.answers && done >= before.done ? (done - before.done) / passed : null,
         syncMs: p99(syncs, earlier?.members.find(({ id }) => id === row.id)?.syncs),
-        streams: sum(lines, 'etcd_debugging_mvcc_watch_stream_total'),
-        watchers: sum(lines, 'etcd_debugging_mvcc_watcher_total'),
-        selected: { keyspace: keyspace(), watchers: lines.find(([name, labels]) => name === 'quorate_keyspace_watchers' && labels === `keyspace="${keyspace()}"`)?.[2] },
-        slow: sum(lines, 'etcd_debugging_mvcc_slow_watcher_total'),
-        sent: sum(lines, 'etcd_debugging_mvcc_events_total'),
       });
     } catch (error) {
       // The member that answers knows whether the other one is there.
@@ -94,27 +84,25 @@ function look(past, reports) {
       return Object.assign(row, { answers: false, active, isRunning: error.isRunning, why: error.message });
     }
   });
-  const sample = { at, own: own.status.header, alarms, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: rows, sources: sources(reports) };
+  const sample = { at, own: own.status.header, status: own.status, clusterVersion: sum(own.lines, 'quorate_cluster_version'), members: rows, sources: sources(reports) };
   sample.members.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
   const newest = Math.max(...sample.members.map((m) => Number(m.status?.raftIndex ?? 0)));
   sample.members.forEach((m) => (m.lag = m.answers && newest - Number(m.status.raftAppliedIndex)));
   return sample;
 }
 
-/// Calls `tell` with each new sample, or with why there is none.
-export async function follow(tell) {
-  for (;;) {
-    if (!document.hidden) {
-      const reports = await probeAll();
-      const diagnosis = await diagnose(reports).catch((error) => ({ error }));
-      try {
-        samples.push(look(samples.at(-1), reports));
-        if (samples.length > KEPT) samples.shift();
-        tell(null, diagnosis);
-      } catch (error) {
-        tell(error, diagnosis);
-      }
+/** Returns the samples, oldest first, with the findings and with why the newest sample is missing, if it is. */
+export function useSurvey(session) {
+  const take = async (_, previous) => {
+    if (!session) return null;
+    const samples = previous?.samples ?? [];
+    const reports = await probeAll(session);
+    const diagnosis = await diagnose(session, reports).catch((error) => ({ error }));
+    try {
+      return { samples: [...samples, look(samples, reports)].slice(-KEPT), diagnosis, trouble: null };
+    } catch (trouble) {
+      return { samples, diagnosis, trouble };
     }
-    await new Promise((done) => setTimeout(done, EVERY_MS));
-  }
+  };
+  return useLoad(take, [session], EVERY_MS).data;
 }

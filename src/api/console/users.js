@@ -1,45 +1,35 @@
 // Who may sign in, and what they may do.
 
-import { html, useEffect, useState } from './vendor/preact.js';
-import { after, ask, ctlCommand, shown, shownName, user } from './api.js';
-import { Command } from './parts.js';
+import { html } from './vendor/preact.js';
+import { visible } from './bytes.js';
+import { enableAuth } from './commands.js';
+import { Loaded, useLoad } from './loading.js';
+import { Command, LongTable } from './parts.js';
+import { describe, ofPermission } from './ranges.js';
 
 const DOES = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
+const INTERVAL_MS = 10_000;
 
-function what({ key = '', range_end = '' }) {
-  const [from, end] = [atob(key), atob(range_end)];
-  if (!end) return `key ${shown(from)}`;
-  if (end === '\0') return from === '\0' || !from ? 'all keys' : `all keys from ${shown(from)} onward`;
-  return end === after(from) ? `prefix ${shown(from)}` : `range [${shown(from)}, ${shown(end)})`;
-}
+async function look(session, signal) {
+  const ask = (path, body) => session.read(path, body, signal);
+  // Who may not list them may still see his own.
+  const orOwn = (own) => (error) => (error.status === 403 ? own : Promise.reject(error));
 
-async function look() {
-  // Only root may ask; but then there are users.
-  const { enabled } = await ask('auth/status').catch(() => ({ enabled: true }));
-  const { users = [] } = await ask('auth/user/list').catch((error) => {
-    // Who may not list them may still see himself.
-    if (!user()) throw error;
-    return { users: [user()] };
-  });
+  const { enabled } = await ask('auth/status');
+  const { users = [] } = await ask('auth/user/list').catch(orOwn({ users: [session.user] }));
   const people = await Promise.all(users.map(async (name) => ({ name, roles: (await ask('auth/user/get', { name })).roles ?? [] })));
-  const names = [...new Set(people.flatMap((one) => one.roles))];
-  const all = await ask('auth/role/list').then(({ roles = [] }) => roles, () => names);
-  const roles = await Promise.all(all.map(async (role) => ({ role, perm: (await ask('auth/role/get', { role })).perm ?? [] })));
+  const { roles: all = [] } = await ask('auth/role/list').catch(orOwn({ roles: [...new Set(people.flatMap((one) => one.roles))] }));
+  const roles = await Promise.all(all.map(async (role) => ({ role, perm: role === 'root' ? [] : (await ask('auth/role/get', { role })).perm ?? [] })));
   return { enabled, people, roles };
 }
 
-export function Users({ who }) {
-  const [seen, set] = useState(null);
-  const [why, setWhy] = useState('');
-  useEffect(() => (setWhy(''), void look().then(set, (error) => setWhy(error.message))), [who]);
-  if (why) return html`<section class="card"><h2>Users</h2><p class="bad" role="alert">${why}</p><p>Log in to see your permissions. Listing all users requires the root role.</p></section>`;
-  if (!seen) return html`<p>Loading users and roles …</p>`;
-  const ctl = ctlCommand();
-  const may = (role) => (role === 'root' ? 'full access' : seen.roles.find((one) => one.role === role)?.perm.map((perm) => `${DOES[perm.permType ?? 'READ']} ${shownName(what(perm))}`).join(', '));
-  return html`<section class="card scrolls"><h2>Users</h2>
-      <p>${seen.enabled ? 'Authentication is enabled.' : 'Authentication is disabled: any client that can connect has full access. To enable it:'}</p>
-      ${!seen.enabled && html`<${Command}>${ctl} user add root${'\n'}${ctl} auth enable<//>`}
-      <table><thead><tr><th>user</th><th>roles</th></tr></thead><tbody>${seen.people.map(({ name, roles }) => html`<tr><th>${shownName(name)}</th><td>${roles.map(shownName).join(', ') || 'none'}</td></tr>`)}</tbody></table></section>
-    <section class="card scrolls"><h2>Roles</h2>
-      <table><thead><tr><th>role</th><th>permissions</th></tr></thead><tbody>${seen.roles.map(({ role }) => html`<tr><th>${shownName(role)}</th><td>${may(role) || 'none'}</td></tr>`)}</tbody></table></section>`;
+export function Users({ session, place }) {
+  const state = useLoad((signal) => look(session, signal), [session], INTERVAL_MS, place.visit);
+  const may = ({ role, perm }) => (role === 'root' ? 'full access' : perm.map((one) => `${DOES[one.permType ?? 'READ']} ${describe(ofPermission(one))}`).join(', '));
+  return html`<section class="card"><h2>Users</h2><${Loaded} state=${state}>${({ enabled, people, roles }) => html`
+    <p>${enabled ? 'Authentication is enabled.' : 'Authentication is disabled: any client that can connect has full access. To enable it:'}</p>
+    ${!enabled && html`<${Command}>${enableAuth(session)}<//>`}
+    <${LongTable} names=${['user', 'roles']} rows=${people} render=${({ name, roles }) => html`<tr><th>${visible(name)}</th><td class="wraps">${roles.map(visible).join(', ') || 'none'}</td></tr>`} />
+    <h3>Roles</h3>
+    <${LongTable} names=${['role', 'permissions']} rows=${roles} render=${(one) => html`<tr><th>${visible(one.role)}</th><td class="wraps">${may(one) || 'none'}</td></tr>`} />`}<//></section>`;
 }

@@ -157,7 +157,8 @@ fn unreachable(cluster: &Cluster<'_>, found: &mut Diagnosis) {
         true => "its peers refused it when it last connected, so resolve that first",
         false => {
             "no member that responds is connected to it. If its process has exited, the end of \
-             its log output says why. Otherwise check its machine and the network"
+             its log output says why. Otherwise check its machine and the network. See \
+             docs/concepts/failures.md"
         }
     };
     let mut unasked = cluster.members.clone();

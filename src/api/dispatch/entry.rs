@@ -4,6 +4,7 @@
 use super::provisional::Provisional;
 use super::routes::Location;
 use super::{Front, ResponseFuture, peer_port, web_pages};
+use crate::api::admission::authentication::Credentials;
 use crate::api::connection::server::{ConnectionInfo, RequestBody, Serves};
 use crate::api::routing::keyspace_selection::Selectors;
 use crate::api::routing::refusal::{is_grpc, refusal};
@@ -75,10 +76,17 @@ impl Front {
     fn pass_to_member<B: RequestBody>(
         &self,
         is_default_keyspace: bool,
-        request: http::Request<B>,
+        mut request: http::Request<B>,
         via: &ConnectionInfo,
     ) -> ResponseFuture {
         let node = self.node();
+
+        // A member that has restarted no longer knows the simple tokens.
+        let login = Credentials::of(request.headers(), request.extensions()).known_login(node);
+        if let Some(voucher) = login.and_then(|login| login.voucher()) {
+            request.extensions_mut().insert(voucher);
+        }
+
         let url = &request.headers()[MEMBER_HEADER];
         let root = node.cluster_state();
         let member = root.members.values().find(|it| it.client_urls.iter().any(|it| url == it));

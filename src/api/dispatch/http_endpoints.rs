@@ -15,6 +15,7 @@ use crate::api::health_checks::Query;
 use crate::api::monitoring::certificates;
 use crate::api::monitoring::{keyspace_series, metrics};
 use crate::member::NodeHandle;
+use crate::member::logins::Voucher;
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt as _;
 use quorate_kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
@@ -84,6 +85,9 @@ pub async fn answer(front: Front, request: Request<Body>, serves: Serves) -> Res
         && request.uri().path() == console::findings::PATH
     {
         console::findings::answer(front.node(), request.into_body()).await
+    } else if options.gateway && options.console && request.uri().path() == console::IDENTITY_PATH {
+        let certificate = certificate_of(&front, &request).map(|name| name.0);
+        console::identity(front.node(), front.0.keyspace.as_deref(), certificate)
     } else {
         let (head, _) = request.into_parts();
         page(&front, &head, serves).await
@@ -123,14 +127,23 @@ fn redirect_to_clean_path(uri: &Uri) -> Option<Response<Body>> {
     response.header(header::LOCATION, clean + &query).body(Body::empty()).ok()
 }
 
+/// Returns the user that the client's certificate logs a JSON request in as.
+fn certificate_of(front: &Front, request: &Request<Body>) -> Option<CertificateName> {
+    let certificate = request.extensions().get::<CertificateName>().cloned();
+    certificate.filter(|_| !web_pages::is_from_any_page(front.http(), request))
+}
+
 pub async fn answer_json(front: Front, request: Request<Body>) -> Response<Body> {
     let provisional = request.extensions().get::<Provisional>().cloned();
-    let certificate = request.extensions().get::<CertificateName>().cloned();
-    let certificate = certificate.filter(|_| !web_pages::is_from_any_page(front.http(), &request));
+    let voucher = request.extensions().get::<Voucher>().cloned();
+    let certificate = certificate_of(&front, &request);
 
     let rpc = |mut request: Request<Body>, in_flight| {
         if let Some(certificate) = certificate {
             request.extensions_mut().insert(certificate);
+        }
+        if let Some(voucher) = voucher {
+            request.extensions_mut().insert(voucher);
         }
         if let Some(provisional) = &provisional {
             request.extensions_mut().insert(provisional.clone());

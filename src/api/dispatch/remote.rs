@@ -133,6 +133,9 @@ impl Front {
         if !is_relayed {
             forwarding::write_origin_headers(request.headers_mut(), name, via);
             forwarding::write_hop(request.headers_mut(), hop);
+            if let Some(voucher) = request.extensions_mut().remove() {
+                forwarding::write_voucher(request.headers_mut(), &voucher);
+            }
         }
 
         let leaving = rpc

@@ -6,7 +6,7 @@ use super::provisional::Provisional;
 use super::remote::certificate_in;
 use super::response::{CountedBody, ResponseFuture};
 use super::stream_end::end_with_right;
-use super::{Front, Services};
+use super::{Front, Services, web_pages};
 use crate::api::admission::authentication::{CertificateName, Credentials, admit};
 use crate::api::admission::in_flight_limits;
 use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
@@ -30,7 +30,7 @@ use quorate_engine::tls::stream::CertificateSummary;
 use quorate_engine::transport::Tunnel;
 use quorate_etcd_api::follower::connection::AS_ROOT_OF;
 use quorate_etcd_api::proto::quorate::ClientCertificate;
-use quorate_kv::types::audit::{AdminChange, shortened};
+use quorate_kv::types::audit::shortened;
 use quorate_kv::types::keyspace::{DEFAULT_KEYSPACE, is_keyspace_name};
 use quorate_kv::types::{ApiError, GroupId, NodeId};
 use std::collections::BTreeMap;
@@ -145,7 +145,7 @@ impl Front {
         request: http::Request<B>,
         via: &ConnectionInfo,
     ) -> ResponseFuture {
-        if name.starts_with(AS_ROOT_OF) && is_grpc(&request) {
+        if name.starts_with(AS_ROOT_OF) {
             self.route_as_root(name, request, via.clone())
         } else if self.0.node.is_current() || name == DEFAULT_KEYSPACE {
             self.route(name, request, via)
@@ -230,7 +230,11 @@ impl Front {
     ) -> ResponseFuture {
         let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
         let mut extensions = http::Extensions::new();
-        if let Some(name) = via.certificate.replace(CertificateName(identity.clone())) {
+        let is_grpc = is_grpc(&request);
+        let certificate = via.certificate.replace(CertificateName(identity.clone()));
+        if let Some(name) =
+            certificate.filter(|_| !web_pages::is_from_any_page(self.http(), &request))
+        {
             extensions.insert(name);
         }
         let credentials = Credentials::of(request.headers(), &extensions);
@@ -240,27 +244,29 @@ impl Front {
             let (node, options) = (&front.0.node, &front.0.setup.options);
             let name = identity[AS_ROOT_OF.len()..].to_string();
             if in_flight.is_over_limit() {
-                return refusal(true, &in_flight_limits::too_many_requests());
+                return refusal(is_grpc, &in_flight_limits::too_many_requests());
             } else if !is_keyspace_name(&name) {
-                return refusal(true, &ApiError::KeyspaceNotFound.into());
+                return refusal(is_grpc, &ApiError::KeyspaceNotFound.into());
             }
             let login = match admit(node, options, Access::AdminNow, &credentials).await {
                 Ok(login) => login,
-                Err(status) => return refusal(true, &status),
+                Err(status) => return refusal(is_grpc, &status),
             };
             if let Err(error) = front.admit_administrator(&name, login.as_ref(), &mut via).await {
-                return refusal(true, &error.into());
+                return refusal(is_grpc, &error.into());
             }
             let right = StreamRight::new(node, login, Right::Admin);
             drop(in_flight);
 
-            let rpc = rpc_table::find(request.uri().path()).map(|rpc| &RPCS[rpc]);
+            let path = request.uri().path();
+            let rpc = if is_grpc { rpc_table::find(path) } else { gateway::rpc_of(path) };
+            let rpc = rpc.map(|rpc| &RPCS[rpc]);
             let response = front.route(name, request, &via);
-            end_with_right(right, rpc, async { response.await.map(TonicBody::new) }).await
+            end_with_right(right, rpc, is_grpc, async { response.await.map(TonicBody::new) }).await
         })
     }
 
-    /// Marks a request as an administrator's. The first one of a connection to the keyspace `name` is
+    /// Marks a request as an administrator's. The access to the keyspace `name` is
     /// recorded, because a read leaves no other trace.
     async fn admit_administrator(
         &self,
@@ -273,9 +279,10 @@ impl Front {
         let user = login.map_or("", |login| &login.caller.user);
 
         let group = node.cluster_state().catalogue.find(name);
-        if group.is_some_and(|group| !source.connection.has_administered(group)) {
-            let change = AdminChange::new("keyspace access", name, "", AdminChange::DONE);
-            node.for_client(Some(source.client(GroupId::ROOT, user))).record(change).await?;
+        if let Some(group) = group.filter(|group| !source.connection.has_administered(*group)) {
+            node.for_client(Some(source.client(GroupId::ROOT, user)))
+                .record_access(group, name)
+                .await?;
         }
 
         source.administrator = Some(user.into());
@@ -376,9 +383,11 @@ impl Front {
         }
         if via.hop == Some(Hop::Detour) {
             request.extensions_mut().insert(Hop::Detour);
-            if let Some(voucher) = forwarding::read_voucher(&self.0.node, request.headers()) {
-                request.extensions_mut().insert(voucher);
-            }
+        }
+        if via.hop.is_some()
+            && let Some(voucher) = forwarding::read_voucher(&self.0.node, request.headers())
+        {
+            request.extensions_mut().insert(voucher);
         }
 
         if is_grpc(&request) && via.serves.grpc() {

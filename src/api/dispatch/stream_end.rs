@@ -64,11 +64,12 @@ pub(super) async fn end_on(
     response.map(|body| Body::new(EndingBody { body, ending, position }))
 }
 
-/// Returns the gRPC `response` of another keyspace, but ends it with `right`. The response may come from
+/// Returns the `response` of another keyspace, but ends it with `right`. The response may come from
 /// another member, so its messages are not known here, and the last one can be cut off.
 pub(super) async fn end_with_right(
     mut right: StreamRight,
     rpc: Option<&Rpc>,
+    is_grpc: bool,
     response: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
     // A unary call that has taken effect must report its outcome. It may be the change that ends the right.
@@ -80,7 +81,7 @@ pub(super) async fn end_with_right(
             return response;
         }
         Ok(response) => response,
-        Err(status) => return refusal(true, &status),
+        Err(status) => return refusal(is_grpc, &status),
     };
 
     response.map(|mut body| {
@@ -90,14 +91,17 @@ pub(super) async fn end_with_right(
         } else {
             right.guard(frames)
         };
-        Body::new(GrpcFrames(frames))
+        Body::new(GuardedFrames { frames, is_grpc })
     })
 }
 
-/// A gRPC body that reports an error of its stream as the call's status.
-struct GrpcFrames(BoxStream<Frame<Bytes>>);
+/// A body that reports an error of its stream as a gRPC call's status. A JSON stream is broken off.
+struct GuardedFrames {
+    frames: BoxStream<Frame<Bytes>>,
+    is_grpc: bool,
+}
 
-impl http_body::Body for GrpcFrames {
+impl http_body::Body for GuardedFrames {
     type Data = Bytes;
     type Error = Status;
 
@@ -105,8 +109,9 @@ impl http_body::Body for GrpcFrames {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(self.0.poll_next_unpin(cx));
-        Poll::Ready(frame.map(|frame| frame.or_else(|status| trailers(&status))))
+        let frame = ready!(self.frames.poll_next_unpin(cx));
+        let end = |status| if self.is_grpc { trailers(&status) } else { Err(status) };
+        Poll::Ready(frame.map(|frame| frame.or_else(end)))
     }
 }
 

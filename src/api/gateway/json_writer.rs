@@ -34,6 +34,7 @@ struct Open {
 /// The value of a field that is not a message.
 enum Value<'a> {
     Number(u64),
+    Fixed(u64),
     Bytes(&'a [u8]),
 }
 
@@ -88,11 +89,16 @@ impl Writer {
                 continue;
             }
             let Some((key, key_len)) = varint(bytes)? else { return Ok(()) };
-            let Some((first, first_len)) = varint(&bytes[key_len..])? else { return Ok(()) };
+            let first = match key & 7 {
+                1 => bytes[key_len..].first_chunk().map(|bits| (u64::from_le_bytes(*bits), 8)),
+                _ => varint(&bytes[key_len..])?,
+            };
+            let Some((first, first_len)) = first else { return Ok(()) };
             let (number, head) = ((key >> 3) as u32, key_len + first_len);
             let field = top.kind.get_field(number);
             let (value, len) = match (key & 7, field.as_ref().map(|field| field.kind())) {
                 (0, _) => (Value::Number(first), head),
+                (1, _) => (Value::Fixed(first), head),
                 (2, Some(kind @ (Kind::Message(_) | Kind::Bytes))) => {
                     let inner = usize::try_from(first).map_err(|_| malformed())?;
                     top.left =
@@ -165,6 +171,9 @@ fn put(
         (Kind::Uint64, Value::Number(n)) => write!(text, "\"{n}\""),
         (Kind::Int32, Value::Number(n)) => write!(text, "{}", n as i32),
         (Kind::Uint32, Value::Number(n)) => write!(text, "{}", n as u32),
+        (Kind::Double, Value::Fixed(bits)) => {
+            write!(text, "{}", serde_json::Value::from(f64::from_bits(bits)))
+        }
         (Kind::Bool, Value::Number(n)) => write!(text, "{}", n != 0),
         (Kind::Enum(kind), Value::Number(n)) => match kind.get_value(n as i32) {
             Some(value) => write!(text, "\"{}\"", value.name()),
@@ -263,7 +272,7 @@ mod tests {
                 assert!(!field.is_packed() && !field.is_map(), "{}", field.full_name());
                 match field.kind() {
                     Kind::Message(kind) => left.push(kind),
-                    Kind::Int64 | Kind::Uint64 | Kind::Int32 | Kind::Uint32 => {}
+                    Kind::Int64 | Kind::Uint64 | Kind::Int32 | Kind::Uint32 | Kind::Double => {}
                     Kind::Bool | Kind::Enum(_) | Kind::String | Kind::Bytes => {}
                     other => panic!("{}: {other:?}", field.full_name()),
                 }

@@ -222,7 +222,7 @@ fn revert_from_proto(request: pb::RevertRequest) -> Result<Revert, Status> {
         range: KeyRange::new(request.key, request.range_end),
         before,
         after,
-        overwrites: request.overwrite,
+        overwrite_until: request.overwrite_until,
         drops_leases: request.drop_leases,
     })
 }

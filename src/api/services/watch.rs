@@ -43,6 +43,7 @@ use rights::WatchRights;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -101,6 +102,7 @@ impl Watch for WatchService {
             receiver,
             next_review: review_timer(&self.node),
             is_review_due: false,
+            progress_retry: None,
             unconfirmed: 0,
             node: self.node.clone(),
             options: self.options.clone(),
@@ -126,6 +128,8 @@ impl Watch for WatchService {
     }
 }
 
+const PROGRESS_RETRY_MIN: Duration = Duration::from_millis(10);
+
 fn review_timer(node: &NodeHandle) -> BoxFuture<()> {
     node.sleep_until(node.now() + node.election_timeout() / 2)
 }
@@ -135,6 +139,9 @@ struct Session {
     receiver: Receiver,
     next_review: BoxFuture<()>,
     is_review_due: bool,
+    /// While a progress request is unanswered, the pause before it is repeated. The hub drops it if a watcher
+    /// lags, and a client that has closed its side, as every browser does, cannot ask again.
+    progress_retry: Option<Duration>,
     /// The resumed watchers whose creation the hub has yet to confirm. Their client expects no response.
     unconfirmed: usize,
     node: KeyspaceAccess,
@@ -255,7 +262,7 @@ impl Session {
                     }
                 }
                 // The client has closed its side of the stream. As in etcd, its watchers continue.
-                Step::ClientRequest(Ok(None)) => {}
+                Step::ClientRequest(Ok(None)) => self.schedule_progress_retry(),
                 Step::ClientRequest(Err(status)) => return Err(status),
                 Step::LeaderLost => return Err(ApiError::NoLeader.into()),
                 // The next iteration checks the stream's rights.
@@ -265,9 +272,19 @@ impl Session {
                 Step::Review => {
                     self.next_review = review_timer(&self.node);
                     self.is_review_due = true;
+                    if self.requests.is_empty() && self.progress_retry.is_some() {
+                        self.hub.progress();
+                        self.schedule_progress_retry();
+                    }
                 }
             }
         }
+    }
+
+    fn schedule_progress_retry(&mut self) {
+        let Some(pause) = &mut self.progress_retry else { return };
+        self.next_review = self.node.sleep_until(self.node.now() + *pause);
+        *pause = (*pause * 2).min(self.node.election_timeout() / 2);
     }
 
     async fn handle_request(&mut self, request: pb::WatchRequest) {
@@ -290,7 +307,10 @@ impl Session {
                 }
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.hub.cancel(cancel.watch_id),
-            Some(RequestUnion::ProgressRequest(_)) => self.hub.progress(),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress_retry = Some(PROGRESS_RETRY_MIN);
+                self.hub.progress();
+            }
             // A request type that this server does not know. etcd ignores it too.
             None => {}
         }
@@ -375,7 +395,13 @@ impl Session {
                 );
                 self.waiting.push_back(Waiting::Large(events));
             }
-            out => self.waiting.extend(self.hub.buffered(out).into_iter().map(Waiting::Message)),
+            out => {
+                let messages = self.hub.buffered(out);
+                let is_answer =
+                    |it: &WatchOut| matches!(it, WatchOut::Progress { watch_id: -1, .. });
+                self.progress_retry.take_if(|_| messages.iter().any(is_answer));
+                self.waiting.extend(messages.into_iter().map(Waiting::Message));
+            }
         }
     }
 

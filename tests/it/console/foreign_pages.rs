@@ -1,7 +1,7 @@
 //! Other web pages in the browser cannot use a member, while the console works at each of its addresses.
 //! The browser resolves every name under `.test` to the loopback address.
 
-use super::Browser;
+use super::browser::Browser;
 use crate::harness::{Cluster, Member, free_port};
 use crate::keyspaces::ok;
 use quorate_requires::requires;

@@ -5,7 +5,7 @@ use crate::harness::Cluster;
 use crate::keyspaces::{ctl, ctl_until_ok, ok};
 use crate::placement::health::create_on;
 use quorate_test_support::process::Signal;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[test]
 fn member_replace_waits_for_a_removal_that_diagnose_reports() {
@@ -19,12 +19,14 @@ fn member_replace_waits_for_a_removal_that_diagnose_reports() {
     first.wait_until_serving();
     Verdict::expect(&first.client(), &[], "unreachable keyspace-unhealthy");
     let replace =
-        ["member", "replace", "m5", "--peer-urls", &fifth.peer_url(), "--command-timeout=1s"];
+        ["member", "replace", "m5", "--peer-urls", &fifth.peer_url(), "--command-timeout=5s"];
     std::thread::scope(|scope| {
+        // The request ends after one timeout, and the command gives up after a second one without a quorum.
+        let restart_at = Instant::now() + Duration::from_secs(6);
         let replacing = scope.spawn(|| ctl(first, &replace));
         Verdict::expect(&first.client(), &[], "unreachable keyspace-unhealthy operation-pending")
             .says("the removal of m5 is not finished");
-        std::thread::sleep(Duration::from_secs(1));
+        std::thread::sleep(restart_at.saturating_duration_since(Instant::now()));
         fourth.start();
         let ran = replacing.join().expect("no panic");
         assert!(ran.code == 0 && ran.stderr.contains("Waiting for the keyspaces"), "{ran:?}");

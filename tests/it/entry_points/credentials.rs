@@ -20,6 +20,8 @@ enum Entry {
     Json,
     Watch,
     JsonWatch,
+    /// The cluster's root watches the keyspace `team`.
+    JsonAsRoot,
     Snapshot,
     BackupFeed,
     Metrics,
@@ -35,11 +37,12 @@ enum Entry {
 
 use Entry::*;
 
-const ENTRIES: [Entry; 13] = [
+const ENTRIES: [Entry; 14] = [
     Grpc,
     Json,
     Watch,
     JsonWatch,
+    JsonAsRoot,
     Snapshot,
     BackupFeed,
     Metrics,
@@ -50,9 +53,10 @@ const ENTRIES: [Entry; 13] = [
     PeerListener,
     MetricsListener,
 ];
-const STREAMS: [Entry; 4] = [Watch, JsonWatch, BackupFeed, ForwardedWatch];
+const STREAMS: [Entry; 5] = [Watch, JsonWatch, JsonAsRoot, BackupFeed, ForwardedWatch];
 
-const OF_ROOT: &[Entry] = &[Grpc, Json, Watch, JsonWatch, Snapshot, BackupFeed, Metrics, Console];
+const OF_ROOT: &[Entry] =
+    &[Grpc, Json, Watch, JsonWatch, JsonAsRoot, Snapshot, BackupFeed, Metrics, Console];
 const OF_TENANT: &[Entry] = &[Forwarded, ForwardedWatch, KeyspaceListener];
 
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +129,12 @@ impl Visitor {
             Grpc => secure.grpc(RANGE, &range).await,
             Json => secure.json("/v3/kv/range", &json_range).await,
             Watch => secure.with("quorate-keyspace", "default").grpc(WATCH, &watch).await,
-            JsonWatch => secure.json("/v3/watch", &json_watch).await,
+            JsonWatch => {
+                secure.with("quorate-keyspace", "default").json("/v3/watch", &json_watch).await
+            }
+            JsonAsRoot => {
+                secure.with("quorate-keyspace", "root@team").json("/v3/watch", &json_watch).await
+            }
             Snapshot => {
                 let in_default = secure.with("quorate-keyspace", "default");
                 in_default.grpc("/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {}).await
@@ -164,7 +173,7 @@ fn secret(keyspace: &str, round: &str) -> String {
 async fn reveals(entry: Entry, reply: &mut Reply, round: &str) -> bool {
     let secret = match entry {
         Metrics => "keyspace=\"other\"".to_string(),
-        _ if OF_TENANT.contains(&entry) => secret("team", round),
+        _ if entry == JsonAsRoot || OF_TENANT.contains(&entry) => secret("team", round),
         _ => secret("default", round),
     };
     reply.has_any(&[&secret, &b64(&secret)]).await

@@ -1,7 +1,10 @@
 //! Times and authors, the stream for a log collector, and reverts.
 
 use super::script;
+use crate::harness::Cluster;
+use crate::keyspaces::ok;
 use quorate_requires::requires;
+use std::time::Duration;
 
 #[requires(quorate, etcdctl)]
 #[test]
@@ -46,7 +49,7 @@ fn the_audit_has_each_change_once_and_no_secret() {
         for action in 'auth enable' 'keyspace create' 'user passwd' 'role grant-permission' 'keyspace access'; do
           grep "\"action\":\"$action\"" lines
         done
-        test $(count 'cfg/1') = 1
+        test $(count 'cfg/1') = 1; test $(count 'keyspace access') = 1
 
         # The backup has what is compacted before the collector sees it.
         app put cfg/2 hidden; app put cfg/3 hidden; app put cfg/4 hidden; covered; tenant compaction 5
@@ -87,6 +90,11 @@ fn a_revert_shows_its_plan_and_spares_later_changes() {
         has 'Keys reverted: 0' eval "$command --user app:secret"
         test "$(tenant get other --print-value-only)" = later
 
+        app put cfg/a seen; has 'reset (1)' app revert cfg/ --to $before --overwrite
+        command=$(tail -1 output); app put cfg/a unseen
+        refused 'keys not reverted: 1' eval "$command --user app:secret"
+        test "$(state)" = 'cfg/a unseen cfg/b good cfg/c good'
+
         refused 'permission denied' app revert --undo 8 --yes
         tenant revert --undo 8 --yes; test "$(tenant get other --print-value-only)" = good
         refused 'future revision' tenant revert --undo 99
@@ -101,12 +109,31 @@ fn a_compacted_prefix_returns_from_the_backup_in_pages() {
         up one; secure; follow --user root:pw
         for n in 1 2 3 4 5; do head -c 150000 /dev/urandom | app put cfg/$n; done
         app put cfg/gone x; app del cfg/gone; app get cfg/ --prefix >wanted; before=$(now)
-        app del cfg/ --prefix; app put cfg/new bad; covered; tenant compaction 10
+        app del cfg/ --prefix; app put cfg/5 again; app del cfg/5; app put cfg/new bad; covered; tenant compaction 12
 
         refused 'pass --from-backup' app revert cfg/ --to $before
-        has 'Keys reverted: 5' app revert cfg/ --undo 9 --from-backup kept --yes
-        has 'Keys reverted: 1' app revert cfg/ --to $before --from-backup kept --yes
+        refused 'several keyspaces' ctl history cfg/1 --from-backup kept
+
+        # Only the backup knows that one key was deleted once more.
+        refused 'keys not reverted: 1' app revert cfg/ --undo 9 --from-backup kept --yes
+        has 'Keys reverted: 2' app revert cfg/ --to $before --from-backup kept --yes
         app get cfg/ --prefix | cmp - wanted
     "#;
     script("revert-backup", "127.3.204", commands);
+}
+
+#[test]
+fn the_first_write_of_a_new_cluster_has_an_author() {
+    let mut cluster = Cluster::prepare("first-author", 3, &["--election-timeout=3000"]);
+    let [first, second, late] = &mut cluster.members[..] else { unreachable!("there are three") };
+    first.start();
+    second.start();
+    first.wait_until_serving();
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| ok(first, &["put", "k", "v"]));
+        std::thread::sleep(Duration::from_millis(300));
+        late.start();
+    });
+    assert!(ok(first, &["history", "k"]).contains(" from 127.0.0.1:"));
 }

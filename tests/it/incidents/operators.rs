@@ -33,11 +33,17 @@ fn a_full_keyspace_gets_advice_that_works() {
 fn the_log_names_the_keyspace_and_the_client() {
     let commands = r#"
         up one --warning-apply-duration 1ns --warning-unary-request-duration 1ns; secure
-        admin keyspace limit shop --keys 9; admin auth disable
+        admin keyspace limit shop --keys 9
         logged() { grep "$1" log | grep "$2" | grep '"remote":"127\.' | grep -q "\"user\":\"$3\""; }
 
         # These lines are sampled.
-        until logged 'request stats' '"keyspace":"shop"' app; do app put cfg/a hidden; done
+        web() { curl -sf -H 'Quorate-Keyspace: shop' "${@:2}" http://$net.1:2379/v3/$1; }
+        token=$(web auth/authenticate -d '{"name":"app","password":"secret"}' | grep -o '"token":"[^"]*' | cut -d'"' -f4)
+        until logged 'request stats' '"keyspace":"shop"' app; do
+          web kv/put -H "Authorization: $token" -d '{"key":"Y2ZnL2E=","value":"aGlkZGVu"}'
+        done
+
+        admin auth disable
         eventually logged 'added a user' '"keyspace":"shop"' root
         eventually logged 'keyspace create' shop root
         eventually logged 'keyspace change' shop root

@@ -35,7 +35,8 @@ impl Cursor {
 
         let positions = match fs::read(path) {
             Ok(text) if text.is_empty() => BTreeMap::new(),
-            Ok(text) => serde_json::from_slice(&text).map_err(|error| failure(path, error))?,
+            Ok(text) => serde_json::from_slice(&text)
+                .map_err(|_| failure(path, "`audit` has not written it"))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(failure(path, error)),
         };

@@ -62,6 +62,12 @@ impl<'a> Lines<'a> {
             return Ok(());
         }
 
+        // A filter on the lines would hide the gap.
+        let keyspace = self.keyspace.map(|name| format!(" of keyspace {name}")).unwrap_or_default();
+        eprintln!(
+            "Warning: the revisions {first} to {last}{keyspace} are compacted, and missing here. See --from-backup"
+        );
+
         let gap = json!({ "action": "gap", "first_revision": first, "last_revision": last });
         self.print([gap], &Map::new(), (last, self.last_event()))
     }

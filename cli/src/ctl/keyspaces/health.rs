@@ -42,6 +42,9 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 /// Prints the warnings that accompany `keyspace list`. Warns that the list may be out of date if it
 /// was read without a quorum, and describes the unhealthy keyspaces.
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
+    for keyspace in status.keyspaces.iter().filter(|keyspace| keyspace.alarms > 0) {
+        eprintln!("Warning: keyspace {} has an alarm. Run `diagnose`", keyspace.name);
+    }
     if !status.linearizable {
         eprintln!(
             "Warning: the list of keyspaces may be out of date. The list is stored in the default \

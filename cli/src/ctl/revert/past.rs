@@ -52,7 +52,9 @@ impl Past {
                 return Err(status.into());
             }
             (Err(_), None) => {
-                return Err(needs_backup(&format!("revision {revision} is compacted")));
+                return Err(needs_backup(&format!(
+                    "this needs the keys as of revision {revision}, which is compacted"
+                )));
             }
             (Err(_), Some(backup)) => {
                 check_same_keyspace(calls, backup, &request.key).await?;
@@ -65,6 +67,35 @@ impl Past {
     pub fn without_values(mut self) -> Past {
         self.saved.iter_mut().flatten().for_each(|(_, kv)| kv.value = Bytes::new());
         self
+    }
+
+    /// Makes each key that has changed since `before` a conflict if the backup has a later change of it. The
+    /// cluster no longer knows of a key that was created and deleted again before the compaction.
+    pub async fn mark_later_changes(
+        &mut self,
+        before: &Past,
+        prefix: &[u8],
+        backup: &Backup,
+    ) -> Result<(), Failure> {
+        let (Some(earlier), Some(saved)) = (&before.saved, &mut self.saved) else { return Ok(()) };
+        let mod_revision =
+            |keys: &BTreeMap<Bytes, KeyValue>, key: &Bytes| keys.get(key).map(|kv| kv.mod_revision);
+
+        let mark = |record| {
+            let Recorded::Change(change) = record else { return Ok(()) };
+            let later = change.events.into_iter().filter(|_| change.revision > self.revision);
+            for kv in later.filter_map(|event| event.kv).filter(|kv| kv.key.starts_with(prefix)) {
+                if mod_revision(earlier, &kv.key) != mod_revision(saved, &kv.key) {
+                    let key = Bytes::copy_from_slice(&kv.key);
+                    saved.insert(
+                        key.clone(),
+                        KeyValue { key, mod_revision: i64::MAX, ..Default::default() },
+                    );
+                }
+            }
+            Ok(())
+        };
+        backup.read(None, mark).await
     }
 
     /// Returns the first key that does not fit into a request that begins at `first`.

@@ -8,6 +8,9 @@ use proptest::prelude::*;
 fn checked(mut txn: TxnRequest) -> TxnRequest {
     let add_key = |key: &mut Bytes| *key = [&b"k"[..], &key[..]].concat().into();
     txn.compare.iter_mut().for_each(|compare| add_key(&mut compare.range.key));
+    // Only a revert makes this comparison, and etcd's API lacks it.
+    txn.compare
+        .retain(|it| !matches!(it.target, quorate_kv::types::command::CompareTarget::Changed(_)));
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {
             RequestOp::Range(range) => add_key(&mut range.range.key),

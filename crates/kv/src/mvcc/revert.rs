@@ -40,8 +40,8 @@ pub struct Revert {
     pub before: PastState,
     /// The state after the last change that is taken back. Only its keys' mod revisions are used.
     pub after: PastState,
-    /// Whether to overwrite later changes too.
-    pub overwrites: bool,
+    /// Later changes are overwritten too, up to this revision.
+    pub overwrite_until: i64,
     /// Whether to restore a key without its lease, if that has ended.
     pub drops_leases: bool,
 }
@@ -218,8 +218,13 @@ impl RevertPlanner {
         let until = self.revert.after.revision();
         let has_changed_again = latest.as_ref().is_some_and(|it| it.revision.main > until)
             || latest.as_ref().filter(|it| it.is_live()).map(|it| it.revision.main) != after;
-        let action =
-            self.decide(&key, wanted, latest.filter(Record::is_live), has_changed_again)?;
+
+        // A key without a version may have been deleted as late as the compaction.
+        let changed_at =
+            latest.as_ref().map_or(self.view.compact_revision(), |it| it.revision.main);
+        let must_stay = has_changed_again && changed_at.max(1) > self.revert.overwrite_until;
+
+        let action = self.decide(&key, wanted, latest.filter(Record::is_live), must_stay)?;
         self.page.keys.push((key, action));
         Ok(true)
     }
@@ -230,7 +235,7 @@ impl RevertPlanner {
         key: &Bytes,
         mut wanted: Option<KeyValue>,
         current: Option<Record>,
-        has_changed_again: bool,
+        must_stay: bool,
     ) -> Result<RevertAction, StorageError> {
         let mut has_lost_lease = false;
         if let Some(kv) = wanted.as_mut().filter(|kv| !kv.lease.is_none())
@@ -250,7 +255,7 @@ impl RevertPlanner {
         };
         let action = match (&wanted, current) {
             _ if is_done => RevertAction::Done,
-            _ if has_changed_again && !self.revert.overwrites => RevertAction::Conflict,
+            _ if must_stay => RevertAction::Conflict,
             _ if has_lost_lease && !self.revert.drops_leases => RevertAction::LeaseEnded,
             (Some(_), None) => RevertAction::Restore,
             (Some(_), Some(_)) => RevertAction::Reset,
@@ -274,7 +279,7 @@ impl RevertPlanner {
             }
         };
 
-        let unseen = if self.revert.overwrites { i64::MAX } else { self.view.revision() + 1 };
+        let unseen = self.view.revision().max(self.revert.overwrite_until).saturating_add(1);
         let is_untouched =
             Compare { range, result: CompareResult::Less, target: CompareTarget::Changed(unseen) };
         RequestOp::Txn(TxnRequest {

@@ -192,8 +192,8 @@ impl KeyspacesService {
             .node
             .stats(group)
             .filter(|stats| stats.applied.0 > 0 && self.node.is_group_current(group));
-        let GroupStats { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
-        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..replicated })
+        let GroupStats { bytes, keys, revision, leader, alarms, .. } = stats.unwrap_or_default();
+        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, alarms, ..replicated })
     }
 
     async fn create_keyspace(

@@ -94,13 +94,14 @@ impl KeyspacesService {
         // The last report for a keyspace wins. Prefer a replica that knows a leader, then the
         // highest revision.
         reports.sort_by_key(|report| (report.leader != 0, report.revision));
-        for pb::Keyspace { cluster_id, bytes, keys, revision, leader, .. } in reports {
+        for pb::Keyspace { cluster_id, bytes, keys, revision, leader, alarms, .. } in reports {
             if let Some(group) = remote.get(&cluster_id).filter(|_| revision > 0)
                 && let Some(keyspace) = keyspaces.get_mut(group)
             {
                 let health = Some(observer.assess(*group, Some(NodeId(leader))));
                 let listed = std::mem::take(keyspace);
-                *keyspace = pb::Keyspace { bytes, keys, revision, leader, health, ..listed };
+                *keyspace =
+                    pb::Keyspace { bytes, keys, revision, leader, health, alarms, ..listed };
             }
         }
     }

@@ -39,7 +39,7 @@ impl Fixture {
 
 fn revert(before: i64, after: i64) -> Revert {
     let [before, after] = [before, after].map(PastState::Revision);
-    Revert { range: all().range, before, after, overwrites: false, drops_leases: false }
+    Revert { range: all().range, before, after, overwrite_until: 0, drops_leases: false }
 }
 
 fn actions(page: &RevertPage) -> Vec<RevertAction> {
@@ -108,8 +108,12 @@ fn a_revert_takes_back_only_its_revisions_and_can_be_repeated() {
     fixture.txn(page.txn);
     assert_eq!(fixture.contents(), ["a=good", "b=good", "d=later", "e=later"]);
 
-    let forced = fixture.plan(&Revert { overwrites: true, ..revert(5, 9) });
-    assert_eq!(actions(&forced), [Done, Done, Done, Reset]);
+    let forced = Revert { overwrite_until: 12, ..revert(5, 9) };
+    assert_eq!(actions(&fixture.plan(&forced)), [Done, Done, Done, Reset]);
+
+    fixture.delete("a");
+    fixture.put("d", "unseen");
+    assert_eq!(actions(&fixture.plan(&forced)), [Conflict, Done, Done, Conflict]);
 }
 
 #[test]
