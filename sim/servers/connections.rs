@@ -54,12 +54,14 @@ pub struct Target<'a> {
     pub delays: Option<&'a Delays>,
 }
 
+type NumberedClient = (u16, Weak<Mutex<Prng>>);
+
 /// The connections of all clients of one cluster.
 pub struct Connections {
     wheel: Arc<Wheel>,
     pool: Mutex<Vec<Pooled>>,
     /// Each client's number, by the location of its identity. The reference keeps that location from being reused.
-    numbers: Mutex<BTreeMap<usize, (u16, Weak<Mutex<Prng>>)>>,
+    numbers: Mutex<BTreeMap<usize, NumberedClient>>,
 }
 
 /// An open HTTP/2 connection. As in real programs, a client has one for each member and keyspace.

@@ -47,14 +47,14 @@ pub(super) async fn origins(
     let view = node.hosted_view(MayLag)?;
 
     let (mut found, mut done) = (Vec::new(), 0);
-    let mut slice = move || {
+    let slice = move || {
         let end = revisions.len().min(done + ORIGINS_PER_SLICE);
         let origins = view.audit().origins(&revisions[done..end])?;
         found.extend(origins.iter().map(revision_origin_to_proto));
         done = end;
         Ok((done == revisions.len()).then(|| std::mem::take(&mut found)))
     };
-    in_slices(node, move || slice()).await
+    in_slices(node, slice).await
 }
 
 /// Returns the first events after the number `after`.

@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn a_polite_client_never_waits_beside_a_flood_and_the_rate_holds() {
-        let floods: [(&str, fn(u64) -> Arc<Client>); 3] = [
+        type ClientOfRequest = fn(u64) -> Arc<Client>;
+        let floods: [(&str, ClientOfRequest); 3] = [
             ("one connection of the same user", |_| client("polite", 2, 100)),
             ("many connections", |n| client("noisy", 2 + n % 500, 100)),
             ("a new connection for each request", |n| client("noisy", 2 + n, 1)),
