@@ -161,6 +161,10 @@ pub fn check_change(
             if changes.len() > JOINT_CHANGES_MAX {
                 return Err(Error::TooManyRequests);
             }
+            // The state has one unfinished change, which this one would replace.
+            if root.departing.is_some() {
+                return Err(Error::Unhealthy);
+            }
 
             let plain = |change| match change {
                 MembershipChange::Joint { .. } | MembershipChange::LeaveJoint => {
@@ -441,6 +445,20 @@ mod tests {
         assert_eq!(joint(vec![remove], &lone), Err(Error::NotEnoughStarted));
         let unknown = MembershipChange::Demote { id: NodeId(9) };
         assert_eq!(joint(vec![unknown], &three), Err(Error::MemberNotFound));
+    }
+
+    #[test]
+    fn a_joint_change_does_not_cancel_an_unfinished_removal() {
+        let member = |id| (NodeId(id), Member { id: NodeId(id), ..Member::default() });
+        let root = ClusterState {
+            members: (1..=3).map(member).collect(),
+            departing: Some((Default::default(), RootChange::Remove(NodeId(3)))),
+            ..ClusterState::default()
+        };
+
+        let changes = vec![MembershipChange::Demote { id: NodeId(2) }];
+        let change = MembershipChange::Joint { changes, auto_leave: true };
+        assert_eq!(check_change(&root, change, &Health::default()), Err(Error::Unhealthy));
     }
 
     #[test]

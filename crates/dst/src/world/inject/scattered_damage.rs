@@ -159,8 +159,12 @@ impl<A: Application> World<A> {
                 |m: usize| logs[m].terms.get(&index).filter(|_| !logs[m].torn.contains(&index));
             let keeper = Some(rng.below(self.slots.len() as u64) as usize).filter(|_| has_keeper);
             // An entry that only one voter has was never committed, so it needs no good copy. The
-            // member must discard it, unless a new leader overwrites it first.
-            let holders = (0..self.slots.len()).filter(|m| logs[*m].terms.contains_key(&index));
+            // member must discard it, unless a new leader overwrites it first. A copy that is still
+            // being written counts, because once it is torn nobody can tell that it was not synced.
+            let holders = (0..self.slots.len()).filter(|m| {
+                logs[*m].terms.contains_key(&index)
+                    || self.live(*m).raft_state(group).is_some_and(|it| it.last >= index)
+            });
             let is_uncommitted = index > self.checkers.safety.committed_index(group);
             let keeper = keeper.filter(|_| is_undone || !is_uncommitted || holders.count() > 1);
             for &m in members.iter().filter(|m| Some(**m) != keeper) {
