@@ -74,6 +74,12 @@ const MISTAKES: &[(Mistake, &str)] = &[
     (Mistake::EtcdCrashed, "is an etcd data directory"),
 ];
 
+/// Returns the number of the store's last durable checkpoint.
+fn newest_checkpoint(disk: &MemDisk) -> u64 {
+    let store = Store::open_to_read(Arc::new(disk.fork()), STORE.as_ref(), StoreOptions::default());
+    store.expect("the store is intact").checkpoint()
+}
+
 /// Checks the choice between `NAME.quorate` and `NAME.etcd` when `--data-dir` is not set. `member`
 /// has a Quorate member in `/data`, and `etcd` a restored etcd member.
 fn check_default_directories(member: &MemDisk, wal_dir: &str, etcd: &MemDisk) -> Checked {
@@ -148,9 +154,16 @@ impl Operator {
     /// Returns a copy of the member's disk, once the member has checkpointed a later write and has
     /// reported it to its peers.
     async fn outdated_copy(&self, host: usize) -> MemDisk {
-        let copy = self.disk(host).fork();
-        self.client.retry("grant", &[host], |channel| client::grant(channel, 0)).await;
-        self.world.sleep_us(2 * SECOND).await;
+        let (copy, hosts) = (self.disk(host).fork(), &[host]);
+        let write = || self.client.retry("grant", hosts, |channel| client::grant(channel, 0));
+        write().await;
+
+        // The next checkpoint may have begun before that write.
+        let wanted = newest_checkpoint(&self.disk(host)) + 2;
+        while newest_checkpoint(&self.disk(host)) < wanted {
+            write().await;
+            self.world.sleep_us(2 * SECOND).await;
+        }
         copy
     }
 
@@ -187,9 +200,7 @@ impl Operator {
                 StoreEmptied => disk.resize(STORE, 0),
                 MetaPagesLost => disk.overwrite(STORE, 0, &[0; 2 * PAGE_BYTES as usize]),
                 OnlyCheckpointLost => {
-                    let options = StoreOptions::default();
-                    let store = Store::open_to_read(Arc::new(disk.fork()), STORE.as_ref(), options);
-                    let newest = store.expect("the store is new").checkpoint();
+                    let newest = newest_checkpoint(&disk);
                     disk.overwrite(STORE, newest % 2 * PAGE_BYTES, &[0; PAGE_BYTES as usize]);
                 }
                 NewerFormat => {

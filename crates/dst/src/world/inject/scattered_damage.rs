@@ -162,8 +162,8 @@ impl<A: Application> World<A> {
             // member must discard it, unless a new leader overwrites it first. A copy that is still
             // being written counts, because once it is torn nobody can tell that it was not synced.
             let holders = (0..self.slots.len()).filter(|m| {
-                logs[*m].terms.contains_key(&index)
-                    || self.live(*m).raft_state(group).is_some_and(|it| it.last >= index)
+                let state = self.slots[*m].live.as_ref().and_then(|live| live.raft_state(group));
+                logs[*m].terms.contains_key(&index) || state.is_some_and(|it| it.last >= index)
             });
             let is_uncommitted = index > self.checkers.safety.committed_index(group);
             let keeper = keeper.filter(|_| is_undone || !is_uncommitted || holders.count() > 1);
