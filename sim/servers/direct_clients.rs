@@ -38,4 +38,9 @@ impl DirectClients {
         clients.push(DirectClient { identity, connection: connection.clone(), _listed: listed });
         connection
     }
+
+    /// A listed connection holds the member, which holds the process.
+    pub fn close_all(&self) {
+        lock(&self.0).clear();
+    }
 }

@@ -96,6 +96,7 @@ impl SimProcess {
         let first = !self.dead.swap(true, Ordering::Relaxed);
         if first {
             Handle::current().kill(self.node.id());
+            self.direct_clients.close_all();
         }
         first
     }

@@ -226,8 +226,12 @@ fn check_named(found: &[Finding], lasting: &LastingFault) -> Checked {
     Ok(())
 }
 
-/// Returns whether the fault is on the very disk that the finding names.
+/// Returns whether the fault is on the very disk that the finding names, or on the CPU if it names that too.
 fn can_stall(lasting: &LastingFault, finding: &Finding) -> bool {
+    if lasting.fault == Fault::Starved {
+        return is_blamed(lasting, finding) && finding.remedy.contains("waits for the CPU");
+    }
+
     let named = if finding.problem.contains("its WAL") { Device::Wal } else { Device::Store };
     is_blamed(lasting, finding)
         && lasting.device() == Some(named)

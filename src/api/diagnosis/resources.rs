@@ -236,6 +236,15 @@ fn recurring_delays(cluster: &Cluster<'_>, member: &Member<'_>, found: &mut Diag
 }
 
 fn stalls(member: &Member<'_>, found: &mut Diagnosis) {
+    // An operation has several steps, and a starved process waits for the CPU after each.
+    let mut delays = member.report.series("quorate_recurring_delay");
+    let remedy = if delays.any(|delay| delay.label("cause") == "cpu") {
+        "the member also waits for the CPU, which can be the cause. Check its CPU limit and the \
+         machine's load, and then the disk"
+    } else {
+        "check the disk and the kernel's log. The member resumes when the disk does"
+    };
+
     for stall in member.report.series("quorate_disk_stalled_seconds").filter(|it| it.value > 0.0) {
         let file = if stall.label("file") == "wal" { "WAL" } else { "store" };
         found.add(
@@ -244,7 +253,7 @@ fn stalls(member: &Member<'_>, found: &mut Diagnosis) {
                 "{} has a stalled disk: an operation on its {file} has not returned for {:.0} s",
                 member.label, stall.value
             ),
-            "check the disk and the kernel's log. The member resumes when the disk does",
+            remedy,
         );
     }
 }

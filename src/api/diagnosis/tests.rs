@@ -220,6 +220,16 @@ const ROWS: &[(&str, Fault, &str, &str)] = &[
     (
         "A disk becomes slow",
         |all| {
+            all[1].export(
+                "quorate_disk_stalled_seconds{file=\"wal\"} 1.5\nquorate_recurring_delay{cause=\"cpu\"} 1",
+            )
+        },
+        "stalled-disk",
+        "also waits for the CPU",
+    ),
+    (
+        "A disk becomes slow",
+        |all| {
             let id = all[0].id;
             all[0].export(&format!("quorate_member_counts_towards_quorum{{Remote=\"{id}\"}} 0"))
         },
