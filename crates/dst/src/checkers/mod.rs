@@ -17,7 +17,7 @@ use crate::timed::TimeChecker;
 use early::EarlyCheckers;
 use grace_periods::GracePeriods;
 use quorate_engine::cluster::state::ClusterState;
-use quorate_engine::types::{GroupId, Incarnation, LogIndex, NodeId};
+use quorate_engine::types::{GroupId, Incarnation, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -43,8 +43,10 @@ pub struct Checkers {
     /// When a leader last began a transfer, and when each group's was last postponed after a failure.
     pub(crate) transfer_us: u64,
     pub(crate) failed_transfer_us: BTreeMap<GroupId, u64>,
-    /// Counts the committed entries and the steps of maintenance, each of which occupies a WAL.
+    /// Counts the new entries and the steps of maintenance, each of which occupies a WAL.
     pub wal_uses: u64,
+    /// The newest entry of each group that any member has written.
+    pub(crate) newest_written: BTreeMap<GroupId, (Term, LogIndex)>,
     /// When a WAL last began a batch without entries, as it does for a commit index or a trim.
     pub bare_batch_us: u64,
     /// Counts the batches that a WAL has synced more than once.
@@ -70,6 +72,7 @@ impl Checkers {
             transfer_us: 0,
             failed_transfer_us: BTreeMap::new(),
             wal_uses: 0,
+            newest_written: BTreeMap::new(),
             bare_batch_us: 0,
             repeated_syncs: 0,
             time: None,

@@ -295,7 +295,6 @@ impl Inspection<'_> {
         };
 
         for entry in new_entries {
-            self.checkers.wal_uses += 1;
             self.check_cluster_commands::<M>(group, entry)?;
             self.time_commit(group, entry.index);
             news.commits.push((group, entry.clone()));

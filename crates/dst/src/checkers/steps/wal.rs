@@ -42,6 +42,7 @@ impl Inspection<'_> {
                     self.checkers.bare_batch_us = self.now_us;
                 }
 
+                self.count_new_entries(records);
                 self.check_discarded_log(records)?;
                 self.checkers.safety.on_write(node, records);
                 self.monitors.files.latest_batch.on_write(records);
@@ -99,6 +100,17 @@ impl Inspection<'_> {
             self.check_wal_on_disk()?;
         }
         Ok(())
+    }
+
+    fn count_new_entries(&mut self, records: &[Record]) {
+        for record in records {
+            let Record::Append { group, entries } = record else { continue };
+            let newest = self.checkers.newest_written.entry(*group).or_default();
+            for entry in entries.iter() {
+                self.checkers.wal_uses += u64::from((entry.term, entry.index) > *newest);
+                *newest = (entry.term, entry.index).max(*newest);
+            }
+        }
     }
 
     /// Returns whether the WAL has begun or released a segment since the last call.
