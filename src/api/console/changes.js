@@ -71,11 +71,7 @@ export async function replay(session, watcher, { first, last, signal }, visit) {
       const compacted = BigInt(compact_revision);
       return (compacted <= last && (await replay(session, watcher, { first: compacted, last, signal }, visit))) || compacted;
     }
-    if (canceled) {
-      const failure = cancellation(session, cancel_reason);
-      if (failure.needsLogin && session.isExpired) return replay(session, watcher, { first, last, signal }, visit);
-      throw failure;
-    }
+    if (canceled) throw cancellation(session, cancel_reason);
 
     const wanted = events.filter((/** @type {any} */ event) => BigInt(event.kv.mod_revision) <= last);
     wanted.forEach(visit);

@@ -12,6 +12,8 @@ import { timeOfDay } from './format.js';
  * @property {() => void} reload
  */
 
+const RETRY_MS = 200;
+
 /** @type {(ms: number) => Promise<void>} */
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
@@ -45,7 +47,10 @@ export function useLoad(load, inputs, intervalMs = 0, visit = null) {
     const repeat = async () => {
       do {
         const begun = performance.now();
-        const next = await attempt();
+        let next = await attempt();
+
+        // A stream that has ended with its session begins again. Its first request waits for the login.
+        while (intervalMs === 0 && next.error?.needsLogin && !ends.signal.aborted) next = await sleep(RETRY_MS).then(attempt);
         if (ends.signal.aborted) return;
         setState({ ...next, request });
 

@@ -1,7 +1,7 @@
 // Where the user is, which the address keeps as `?keyspace=NAME#tab/prefix?key`. No place is left with an unsaved edit
 // unless the user agrees.
 
-import { useEffect, useState } from './vendor/preact.js';
+import { useEffect, useLayoutEffect, useState } from './vendor/preact.js';
 import { digits, fromText } from './bytes.js';
 
 /**
@@ -49,7 +49,8 @@ export const mayLeave = () => unsaved.size === 0 || confirm('Discard your unsave
 
 /** @param {boolean} isUnsaved Whether the calling component has an edit that would be lost. */
 export function useUnsaved(isUnsaved) {
-  useEffect(() => {
+  // An ordinary effect runs only after the next paint, which a click can precede.
+  useLayoutEffect(() => {
     const edit = {};
     if (isUnsaved) unsaved.add(edit);
     return () => unsaved.delete(edit);

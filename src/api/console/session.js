@@ -127,7 +127,18 @@ export class Session {
   /** @type {(path: string, requests: object[], more: {signal?: AbortSignal, headers?: Record<string, string>}) => Promise<{headers: Headers, messages: AsyncGenerator<any>}>} */
   async stream(path, requests, more) {
     const response = await this.#post(path, requests.map((request) => JSON.stringify(request)).join('\n'), more);
-    return { headers: response.headers, messages: messagesOf(response) };
+    return { headers: response.headers, messages: this.#messagesOf(response) };
+  }
+
+  /** @type {(response: Response) => AsyncGenerator<any>} A session can also expire in the middle of a stream. */
+  async *#messagesOf(response) {
+    const token = loginOf(this.scope)?.token;
+    try {
+      yield* messagesOf(response);
+    } catch (error) {
+      if (asFailure(error).needsLogin) this.expire(token);
+      throw error;
+    }
   }
 
   /**
