@@ -8,6 +8,7 @@ use super::tenants::{
 use bytes::Bytes;
 use prost::Message as _;
 use quorate::api::gateway::internals::PATHS;
+use quorate::kv::types::limits::ORIGINS_MAX;
 use serde_json::{Value, json};
 
 /// What a request does if it is permitted. This decides who sends it.
@@ -96,6 +97,7 @@ fn pages() -> Vec<Target> {
         page("/livez", &["/serializable_read", &excluded], ""),
         page("/readyz", &["/linearizable_read", &excluded], ""),
         page("/console", &["", "/vendor/uplot.js"], ""),
+        page("/console/identity", &[""], ""),
         page("/console/findings", &[""], &reports),
         page("/unknown", &[&excluded], ""),
     ]
@@ -134,6 +136,17 @@ fn watches() -> Value {
         {"create_request": over_all_keys(json!({"start_revision": OLDEST_KEPT, "filters": ["NOPUT"]}))},
         {"create_request": {"key": b64("w/"), "range_end": b64("w0"), "prev_kv": true}},
         {"progress_request": {}},
+    ])
+}
+
+/// Only the keys that the greedy clients write are changed.
+fn reverts() -> Value {
+    let (before, after) = (json!({"revision": OLDEST_KEPT}), json!({"revision": OLDEST_KEPT + 1}));
+    let kvs = Vec::from_iter((0..10_000).map(|number| json!({"key": b64(format!("w/{number}"))})));
+    let saved = json!({"revision": OLDEST_KEPT, "saved": true, "kvs": kvs});
+    json!([
+        over_all_keys(json!({"before": before, "after": after, "overwrite_until": i64::MAX})),
+        {"key": b64("w/"), "range_end": b64("w0"), "before": saved, "after": after, "apply": true},
     ])
 }
 
@@ -223,6 +236,19 @@ fn arguments(rpc: &str, tenants: &Tenants) -> (Effect, Value) {
         "Maintenance/Snapshot" | "Maintenance/Defragment" => (Inspects, json!([{}])),
         "Maintenance/MoveLeader" => {
             (Administers, tenants.member_ids.iter().map(|id| json!({"targetID": id})).collect())
+        }
+
+        "Audit/Origins" => {
+            let revisions = Vec::from_iter((OLDEST_KEPT..).take(ORIGINS_MAX));
+            (Reads, json!([{"revisions": revisions}]))
+        }
+        "Audit/RevisionAt" => (Reads, json!([{"time_ms": 1}, {"time_ms": i64::MAX}])),
+        "Audit/Events" | "Clients/List" => (Inspects, json!([{}])),
+        "Audit/Revert" => (Writes, reverts()),
+        "Clients/Disconnect" => (Inspects, json!([{"clients": {"user": "spare"}}])),
+        "Clients/Limit" => {
+            let limit = |user: &str| json!({"clients": {"user": user}, "requests_per_second": 1});
+            (Administers, json!([limit("spare"), limit(&long_name)]))
         }
 
         "Keyspaces/List" | "Keyspaces/Status" | "Keyspaces/Sites" => (InspectsCluster, json!([{}])),
