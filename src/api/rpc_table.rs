@@ -4,6 +4,7 @@
 //! Readers sum over the shards.
 
 use crate::api::health_checks::Checks;
+use crate::api::monitoring::scrapes::Scrapes;
 use crate::api::rpc_latency::Timing;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -369,6 +370,8 @@ pub struct Counters {
     timing: OnceLock<Timing>,
     /// Health check counters. All shards share them, because health checks are infrequent.
     pub checks: Arc<Checks>,
+    /// The requests for the member's metrics: those of other callers, and those of root.
+    pub(crate) scrapes: [Scrapes; 2],
 }
 
 /// The version label for a client that sends no usable version.

@@ -18,6 +18,7 @@ use crate::member::NodeHandle;
 use crate::member::logins::Voucher;
 use crate::telemetry::metrics::Page;
 use futures_util::FutureExt as _;
+use http_body_util::Full;
 use quorate_kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
@@ -173,22 +174,7 @@ async fn page(front: &Front, request: &Parts, serves: Serves) -> Response<Body> 
             let is_root = serves == Serves::Status
                 || metrics_access::is_root(node, &front.0.setup.options, request).await;
 
-            let mut page = Page::new();
-            metrics::keyspaces(&mut page, node);
-            certificates::write(&mut page, node, &front.0.setup.tls);
-            // Only the default keyspace exposes member-wide metrics.
-            if node.is_default() {
-                metrics::node(&mut page, node);
-                metrics::grpc(&mut page, front.shards());
-                metrics::checks(&mut page, &front.checks().found());
-                metrics::process(&mut page);
-                port_kinds::metrics(&mut page);
-            }
-            (
-                200,
-                "text/plain; version=0.0.4; charset=utf-8",
-                keyspace_series::finish(page, is_root),
-            )
+            return metrics_page(front, is_root).await;
         }
         (_, Some(asked)) => plain(health_checks::run(node, asked, query, front.checks()).await),
         (_, None) => (404, PLAIN, "404 page not found\n".to_string()),
@@ -203,6 +189,34 @@ async fn page(front: &Front, request: &Parts, serves: Serves) -> Response<Body> 
     if status != 200 || (kind == PLAIN && path != "/health") {
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     }
+    response
+}
+
+async fn metrics_page(front: &Front, is_root: bool) -> Response<Body> {
+    let (node, setup) = (front.node(), &front.0.setup);
+    let write = || {
+        let mut page = Page::new();
+        metrics::keyspaces(&mut page, node);
+        certificates::write(&mut page, node, &setup.tls);
+        // Only the default keyspace exposes member-wide metrics.
+        if node.is_default() {
+            metrics::node(&mut page, node);
+            metrics::grpc(&mut page, front.shards());
+            metrics::checks(&mut page, &front.checks().found());
+            metrics::process(&mut page);
+            port_kinds::metrics(&mut page);
+        }
+        keyspace_series::finish(page, is_root)
+    };
+    let text = if node.is_default() {
+        setup.counters.scrapes[usize::from(is_root)].page(&**node.clock(), write).await
+    } else {
+        write().into()
+    };
+
+    let mut response = Response::new(Body::new(Full::new(text)));
+    let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }
 
