@@ -13,6 +13,11 @@ use std::sync::Arc;
 /// holders of leases get rows of their own, whose connections have the number 0.
 pub(super) async fn of(node: &KeyspaceAccess, scope: GroupId) -> Result<Vec<pb::Client>, ApiError> {
     let root = node.cluster_state();
+    // An empty report would say that the keyspace's connections to this member have closed.
+    if scope != GroupId::ROOT && !root.catalogue.groups.contains_key(&scope) {
+        return Err(ApiError::KeyspaceNotFound);
+    }
+
     let name_of = |group: GroupId| match root.catalogue.groups.get(&group) {
         _ if scope != GroupId::ROOT && scope != group => None,
         Some(listed) => Some(listed.keyspace.name.clone()),
