@@ -23,6 +23,7 @@ pub mod responses;
 pub mod routing;
 pub(crate) mod rpc_latency;
 pub mod rpc_table;
+mod scrapes;
 pub mod services;
 mod step_stream;
 

@@ -4,8 +4,8 @@
 //! Readers sum over the shards.
 
 use crate::api::health_checks::Checks;
-use crate::api::monitoring::scrapes::Scrapes;
 use crate::api::rpc_latency::Timing;
+use crate::api::scrapes::Scrapes;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -4,5 +4,4 @@ pub(crate) mod certificates;
 mod cluster_metrics;
 pub mod keyspace_series;
 pub mod metrics;
-pub(crate) mod scrapes;
 pub mod traces;

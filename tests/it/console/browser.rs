@@ -34,10 +34,11 @@ impl Browser {
             "remote.prefs.recommended": true,
         });
         let options = json!({ "args": ["-headless", "-profile", profile], "prefs": prefs });
-        Browser::start(
-            "geckodriver",
-            json!({ "moz:firefoxOptions": options, "acceptInsecureCerts": true }),
-        )
+        let capabilities = json!({ "moz:firefoxOptions": options, "acceptInsecureCerts": true });
+        let start = || Browser::start("geckodriver", capabilities.clone());
+
+        // The driver allows Firefox a minute, which its first start on a busy machine can exceed.
+        std::panic::catch_unwind(start).unwrap_or_else(|_| start())
     }
 
     fn start(program: &str, capabilities: Value) -> Browser {
