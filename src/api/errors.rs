@@ -57,9 +57,11 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
 /// that asks for a retry would make the client apply it twice.
 pub(super) fn after_write(error: ApiError) -> Status {
     match error {
-        ApiError::TooManyRequests | ApiError::KeyspaceElsewhere => Status::resource_exhausted(
-            "quorate: the request was applied, but this member cannot send its response",
-        ),
+        ApiError::TooManyRequests | ApiError::KeyspaceElsewhere | ApiError::KeyspaceNotFound => {
+            Status::resource_exhausted(
+                "quorate: the request was applied, but this member cannot send its response",
+            )
+        }
         error => error.into(),
     }
 }

@@ -155,7 +155,7 @@ impl NodeHandle {
             root.catalogue.groups.get(&self.slot.group).ok_or(ApiError::KeyspaceNotFound)?;
         listed.keyspace.phase.check_served::<ApiError>()?;
         if !self.has_state() {
-            return Err(ApiError::KeyspaceElsewhere);
+            return Err(self.absence(self.group()));
         }
         if !self.view().is_fully_restored(listed.load.is_some()) {
             return Err(ApiError::KeyspaceLoading);
@@ -186,9 +186,14 @@ impl NodeHandle {
         self.shared.host_of(group)
     }
 
-    /// Returns false once the keyspace has been removed from the cluster.
-    pub(crate) fn is_listed(&self) -> bool {
-        self.is_default() || self.cluster_state().catalogue.groups.contains_key(&self.group())
+    /// Returns why this member has no replica of a named keyspace. Call it after finding the replica
+    /// missing, because the keyspace can be removed from the cluster at any time.
+    pub(crate) fn absence(&self, group: GroupId) -> ApiError {
+        if self.cluster_state().catalogue.groups.contains_key(&group) {
+            ApiError::KeyspaceElsewhere
+        } else {
+            ApiError::KeyspaceNotFound
+        }
     }
 
     /// Returns whether the group exists, and is neither suspended nor being loaded or deleted.
@@ -435,7 +440,7 @@ impl NodeHandle {
         if view.is_copying() {
             return Err(ApiError::Copying);
         }
-        is_hosted.then_some(view).ok_or(ApiError::KeyspaceElsewhere)
+        is_hosted.then_some(view).ok_or_else(|| self.absence(self.group()))
     }
 
     /// Returns whether auth is enabled. The answer may be stale. A stale `false` cannot let a

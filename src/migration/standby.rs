@@ -148,7 +148,7 @@ async fn adopt(
     source: Access,
 ) -> Result<(), ApiError> {
     let node = if is_new { root.load(group).await } else { root.of_group(group) };
-    let node = node.ok_or(ApiError::KeyspaceElsewhere)?;
+    let node = node.ok_or_else(|| root.absence(group))?;
 
     let current = node.view().migration().cloned();
     let start = match &current {

@@ -177,7 +177,8 @@ impl Front {
             *front = self.0.node.of_group(*group).map(of);
         }
         let evicted = || self.0.node.stats(*group).map(|_| Location::Evicted(*group));
-        front.clone().map(Location::Local).or_else(evicted).ok_or(ApiError::KeyspaceElsewhere)
+        let location = front.clone().map(Location::Local).or_else(evicted);
+        location.ok_or_else(|| self.0.node.absence(*group))
     }
 
     fn route<B: RequestBody>(

@@ -117,7 +117,7 @@ async fn a_suspended_range_fails_instead_of_ending_early_once_its_keyspace_is_go
     while keyspace.has_state() {
         pause().await;
     }
-    assert_eq!(read.resume(&keyspace).err(), Some(ApiError::KeyspaceElsewhere));
+    assert_eq!(read.resume(&keyspace).err(), Some(ApiError::KeyspaceNotFound));
     start::close(&running, &*io.clock).await;
 }
 

@@ -252,12 +252,12 @@ struct Feed {
 impl Feed {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            if !self.node.is_listed() {
-                return Err(ApiError::KeyspaceNotFound.into());
-            }
             if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
-                probe("backup/feed-ends-for-moved-keyspace");
-                return Err(ApiError::KeyspaceElsewhere.into());
+                let error = self.node.absence(self.node.group());
+                if error == ApiError::KeyspaceElsewhere {
+                    probe("backup/feed-ends-for-moved-keyspace");
+                }
+                return Err(error.into());
             }
 
             if let Some(large) = &mut self.large {

@@ -60,7 +60,7 @@ impl KeyspacesService {
             .load(group)
             .await
             .filter(|replica| replica.has_state())
-            .ok_or(ApiError::KeyspaceElsewhere)
+            .ok_or_else(|| self.node.absence(group))
     }
 
     fn phase(&self, group: GroupId) -> Phase {
@@ -245,8 +245,11 @@ impl KeyspacesService {
             keyspace = self.describe(group, &request).await?;
         }
 
-        if closed_load.is_some() && self.phase(group) == Phase::Loading {
-            self.finish_closed(&request, keyspace.cluster_id).await?;
+        if closed_load.is_some() {
+            // A repetition of this request may have finished the keyspace since it was described.
+            if self.phase(group) == Phase::Loading {
+                self.finish_closed(&request, keyspace.cluster_id).await?;
+            }
             keyspace = self.describe(group, &request).await?;
         }
         Ok(Response::new(keyspace))

@@ -327,7 +327,18 @@ impl<F: Frontend> Shared<F> {
         let gone: Vec<GroupId> = was.changed_since(now).filter(is_gone).collect();
         let changed: Vec<GroupId> = now.changed_since(was).collect();
         F::observe(self, Observation::ClusterChanged(&root));
+
         let mut slots = self.slots.write();
+        for group in changed {
+            if let Some(SlotEntry::Slot(slot)) = slots.get(&group) {
+                slot.follow(&root, self.node);
+            }
+        }
+
+        // Publish before the removal. A task that finds its replica removed asks the catalogue
+        // whether the group has moved or was destroyed.
+        *lock(&self.root) = root;
+
         for held in gone.iter().filter_map(|group| slots.remove(group)) {
             match held {
                 SlotEntry::Evicted(evicted) => evicted.loaded_or_removed.notify_waiters(),
@@ -341,11 +352,5 @@ impl<F: Frontend> Shared<F> {
             }
         }
         gone.into_iter().for_each(|group| self.readiness.remove(group));
-        for group in changed {
-            if let Some(SlotEntry::Slot(slot)) = slots.get(&group) {
-                slot.follow(&root, self.node);
-            }
-        }
-        *lock(&self.root) = root;
     }
 }
