@@ -45,7 +45,11 @@ pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
     bash.env("PATH", path).env("net", net).stdin(Stdio::null()).stdout(file()).stderr(file());
     let ended = bash.status().expect("bash starts");
     let output_text = std::fs::read_to_string(output_path).unwrap_or_default();
-    assert!(ended.success(), "{page}: {ended}\n{output_text}");
+
+    // CI repeats only the first lines of a failure, so they must show where the script stopped.
+    let lines = Vec::from_iter(output_text.lines());
+    let end = lines[lines.len().saturating_sub(12)..].join("\n");
+    assert!(ended.success(), "{page}: {ended}, after:\n{end}\n\nAll output:\n{output_text}");
 }
 
 #[requires(quorate, etcdctl)]
