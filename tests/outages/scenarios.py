@@ -17,8 +17,7 @@ import grpc
 import rpc_pb2 as rpc
 
 from libraries import BUILT
-from members import Cluster, Member
-from methods import PUT
+from members import TXN, Cluster, Member
 
 HUNG_MS = 3_600_000
 COLD_KEYS = [f"cold/{number:04}" for number in range(1000)]
@@ -126,11 +125,14 @@ async def busy_slow_disks(cluster: Cluster) -> None:
 
 
 async def write_cold_keys(cluster: Cluster) -> None:
-    """Makes a member read its store to apply, and exceeds what it can apply without a sync."""
+    """Makes each member read a stored value to apply a write. A plain put needs only the index, which is small."""
     for number, key in enumerate(itertools.cycle(COLD_KEYS[::37])):
-        request = rpc.PutRequest(key=key.encode(), value=os.urandom(1_000_000 if number < 20 else 4000))
+        put = rpc.PutRequest(key=key.encode(), value=os.urandom(1_000_000 if number < 20 else 4000))
+        has_value = rpc.Compare(key=put.key, target=rpc.Compare.VALUE, result=rpc.Compare.NOT_EQUAL, value=b"")
+        request = rpc.TxnRequest(compare=[has_value], success=[rpc.RequestOp(request_put=put)])
+
         with suppress(grpc.RpcError):
-            await cluster.healthy.attempt(PUT, request, 1)
+            await cluster.healthy.attempt(TXN, request, 1)
         await asyncio.sleep(0.1)
 
 

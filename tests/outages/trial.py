@@ -12,7 +12,7 @@ import grpc
 import rpc_pb2 as rpc
 
 from libraries import LIBRARIES, Client, Driver
-from members import PATIENCE_SECONDS, STATUS, Cluster
+from members import COMPACT, PATIENCE_SECONDS, STATUS, Cluster
 from methods import RANGE, prefix_range
 from relays import relay
 from scenarios import COLD_KEYS, Scenario
@@ -97,7 +97,10 @@ class Trial:
         if self.scenario.hangs_reads:
             for first in range(0, len(COLD_KEYS), 50):
                 await asyncio.gather(*(cluster.healthy.put(key, os.urandom(4000)) for key in COLD_KEYS[first : first + 50]))
-            await cluster.faulty.wait_until_ready()
+
+            # The first compaction of these revisions would bring them into the cache, so it precedes the restart.
+            revision = (await cluster.healthy.status()).header.revision
+            await cluster.faulty.attempt(COMPACT, rpc.CompactionRequest(revision=revision, physical=True), PATIENCE_SECONDS)
             await cluster.restart_with_cold_cache(cluster.faulty)
 
         await cluster.make_leader(getattr(cluster, self.scenario.leader))
