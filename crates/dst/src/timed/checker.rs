@@ -74,6 +74,8 @@ pub struct TimeChecker {
     pub(super) late_arrivals: BTreeMap<GroupId, u64>,
     /// The absences, by their beginning, during which a group has been moved to a better survivor.
     pub(super) detours: BTreeSet<(GroupId, u64)>,
+    /// The transfers that have begun, by group and term, each with its target and its time.
+    pub(super) transfers: BTreeMap<(GroupId, u64), Vec<(usize, u64)>>,
     /// The times in which a replica has failed, by group and member.
     pub(super) failures: Vec<(GroupId, usize, Range<u64>)>,
     /// By group and recipient, the time from the first offer of each Raft snapshot until its installation.
@@ -106,6 +108,7 @@ impl TimeChecker {
             tiebreakers: BTreeSet::new(),
             late_arrivals: BTreeMap::new(),
             detours: BTreeSet::new(),
+            transfers: BTreeMap::new(),
             failures: Vec::new(),
             snapshots: BTreeMap::new(),
             is_masking_checked: true,

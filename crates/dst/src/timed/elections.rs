@@ -58,6 +58,7 @@ impl TimeChecker {
     pub fn on_transfer(&mut self, now_us: u64, group: GroupId, to: usize) {
         let latest = self.tenures.get(&group).and_then(|tenures| tenures.last().copied());
         let Some(tenure) = latest.filter(|it| it.until_us == NEVER_US) else { return };
+        self.transfers.entry((group, tenure.term)).or_default().push((to, now_us));
 
         // A new cluster's members become eligible one by one, so a second transfer may find a better one.
         let is_forming = now_us < FORMING_ELECTIONS * self.timing.election_us;
@@ -126,10 +127,17 @@ impl TimeChecker {
         let is_recent = now_us < tenure.from_us + aftermath_us;
         let may_be_late = is_recent && paths.faults.iter().any(|it| it.fault != Fault::CrashLoop);
 
+        // A member that was frozen when it was told to campaign does so as it resumes.
+        let mut transfers = self.transfers.get(&(group, tenure.term)).into_iter().flatten();
+        let has_resumed = transfers.any(|&(to, at_us)| {
+            let mut absences = self.absences(to, at_us, at_us + self.timing.election_us);
+            absences.any(|it| it.how == Absence::Frozen && it.has_returned && now_us < it.until_us)
+        });
+
         // A rival may have collected its pre-votes before it heard of the winner.
         let may_be_rival = now_us <= tenure.from_us + paths.election_us();
         ensure!(
-            may_be_rival || may_be_late || !paths.is_steady(tenure.member),
+            may_be_rival || may_be_late || has_resumed || !paths.is_steady(tenure.member),
             "needless-election",
             "group {group}: member {} has lost the leadership of term {}, although a quorum always \
              answers it in time; the run has {}",

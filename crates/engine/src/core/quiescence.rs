@@ -19,6 +19,9 @@
 //! wake its former followers. If all of those node heartbeats are lost, a follower considers that
 //! member absent, and wakes for that reason.
 //!
+//! A quiesced leader takes a round trip to answer an awake follower, whereas a heartbeat takes one
+//! hop. So the follower waits for up to one more election timeout, while the leader's member is present.
+//!
 //! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
 //!
 //! A quiesced group is evicted, that is, kept in memory only in a compact form
@@ -111,7 +114,7 @@ impl Quiescence {
 /// Returns whether a follower's node heartbeat is to report the group's leader as missing.
 pub(super) fn misses_leader(facts: &Facts, group: &GroupState) -> bool {
     // Report it as soon as one Raft heartbeat is overdue. If the leader is merely quiesced, that
-    // leaves it time to wake and respond before this follower's election timeout.
+    // leaves it time to wake and respond before this follower campaigns.
     let missed_ticks = facts.config.non_root_heartbeat_ticks() + 1;
     let silent_ticks = facts.replica(group.id()).leader_silent_ticks();
     silent_ticks.is_none_or(|ticks| ticks >= missed_ticks) || group.deposed_ticks > 0

@@ -272,6 +272,7 @@ impl Host {
         slot.catch_up(self.ticks);
         if slot.idle_ticks.replace(0).is_none() {
             let silent_ticks = self.silence.ticks(slot.replica.leader());
+            slot.is_leader_quiesced = true;
             self.awake.insert(group, 0);
             self.step(group, Input::Wake { silent_ticks, is_proposing });
         }
@@ -280,8 +281,32 @@ impl Host {
     /// Steps a message from another node. The caller must have verified the sender.
     pub fn receive(&mut self, message: Message) {
         if message.to == self.node && message.from != self.node {
-            self.step(message.group, Input::Message(message));
+            let group = message.group;
+            self.step(group, Input::Message(message));
+            self.set_leader_quiesced(group, false);
         }
+    }
+
+    /// Records whether the leader of an awake group is known to be quiesced.
+    pub(crate) fn set_leader_quiesced(&mut self, group: GroupId, is_quiesced: bool) {
+        if let Some(slot) = self.slots.get_mut(&group) {
+            slot.is_leader_quiesced = is_quiesced;
+        }
+    }
+
+    /// Restarts a follower's election timer from the last message of its leader's node, if that leader
+    /// is quiesced. Returns whether it did, which it does only once, because the replica may be gone.
+    pub(crate) fn await_quiesced_leader(&mut self, group: GroupId) -> bool {
+        let slot = self.slot(group);
+        let was_quiesced = std::mem::take(&mut slot.is_leader_quiesced);
+        let (leader, replica_ticks) = (slot.replica.leader(), slot.replica.leader_silent_ticks());
+
+        let silent_ticks = self.silence.ticks(leader);
+        let waits = was_quiesced && replica_ticks.is_some_and(|ticks| silent_ticks < ticks);
+        if waits {
+            self.step(group, Input::Wake { silent_ticks, is_proposing: false });
+        }
+        waits
     }
 
     /// Returns whether the batch that is still collecting records has entries or a vote of the

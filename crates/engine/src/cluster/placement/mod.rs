@@ -25,7 +25,7 @@ pub mod plan;
 use super::catalogue::{Catalogue, Verdict};
 use super::state::ClusterState;
 use crate::types::ClusterReply;
-use crate::types::placement::{Members, PlaceCommand, Placement, REPLICAS_MAX, Stage};
+use crate::types::placement::{Members, PlaceCommand, Placement, REPLICAS_MAX, Reason, Stage};
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, LogIndex, NodeId, Phase, StorageError, Term};
 use plan::Planner;
@@ -158,11 +158,15 @@ impl ClusterState {
                 self.catalogue.store_site(tree, member).map(|()| Ok(ClusterReply::Done))
             }
             PlaceCommand::Move { group, moves, target, reason } => {
+                let checks_arrival = self.version >= ClusterVersion::V6;
                 self.change_placement(tree, group, |placement| {
                     let is_known = |id| staying.contains(id) || placement.holders.contains(id);
                     let are_all_eligible =
                         target.iter().all(|id| is_known(id) && !placement.is_left_by(*id));
-                    if placement.moves == moves && !target.is_empty() && are_all_eligible {
+                    let is_current = placement.moves == moves
+                        && !(checks_arrival && cancels_too_late(placement, &target, reason));
+
+                    if is_current && !target.is_empty() && are_all_eligible {
                         placement.holders.extend(&target);
                         placement.target = target;
                         placement.reason = reason;
@@ -268,6 +272,16 @@ impl ClusterState {
 
 fn settled_on(homes: Members) -> Placement {
     Placement { target: homes.clone(), holders: homes.clone(), homes, ..Placement::default() }
+}
+
+/// Returns whether `target` was planned to cancel a move to a drained or lost member, and that move has
+/// arrived since. The member may come back, so it keeps its replica until another one takes it.
+fn cancels_too_late(placement: &Placement, target: &Members, reason: Reason) -> bool {
+    let mut dropped = placement.target.difference(target);
+
+    matches!(reason, Reason::Drained | Reason::Lost)
+        && target.len() < placement.target.len().min(placement.copies as usize)
+        && dropped.any(|member| placement.homes.contains(member))
 }
 
 fn clear(it: &mut Placement, at: LogIndex, cleared: (LogIndex, Term)) {

@@ -1,7 +1,6 @@
 use super::*;
 use crate::apply::meta::GroupMeta;
 use crate::cluster::state::ROOT_TREE;
-use crate::types::placement::Reason;
 use crate::types::{Incarnation, Member};
 use quorate_storage::btree::{Store, TreeKind};
 
@@ -201,6 +200,22 @@ fn a_move_to_a_drained_member_is_not_undone_while_the_former_host_is_unreachable
     let plan = |down: &[u64]| Planner::new(&root.state, &ids(down), &ids(&[])).moves();
     assert_eq!(plan(&[]), [move_to(1, &[2, 3, 4])]);
     assert_eq!(plan(&[4]), []);
+}
+
+#[test]
+fn a_move_to_a_drained_member_is_not_cancelled_once_it_has_arrived() {
+    let mut root = Root::new(3, 0, 3);
+    root.state.version = ClusterVersion::V6;
+    root.create("k", 3, &[3]).expect("members 1 and 2 are a quorum");
+    let plan = |root: &Root| Planner::new(&root.state, &ids(&[]), &ids(&[])).moves().remove(0);
+    root.run(plan(&root)).expect("placed");
+
+    root.mark(3, "", true, false);
+    let cancellation = plan(&root);
+    root.report(G, 1, 0, Stage::Arrived);
+    root.run(cancellation).expect("placed");
+
+    assert_eq!(root.of(G).target, ids(&[1, 2, 3]));
 }
 
 #[test]

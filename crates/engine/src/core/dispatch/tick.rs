@@ -144,7 +144,9 @@ impl<M: StateMachine> Core<M> {
             let replica = self.facts.replica(group);
             let silent_ticks =
                 replica.leader_silent_ticks().filter(|_| replica.leads_from().is_none());
-            if silent_ticks.is_some_and(|ticks| ticks >= self.facts.config.election_ticks - 1) {
+            if silent_ticks.is_some_and(|ticks| ticks >= self.facts.config.election_ticks - 1)
+                && !self.facts.host.await_quiesced_leader(group)
+            {
                 self.replace_leader(group);
                 // This tick must not count towards the delay of the campaign.
                 if self.facts.replica(group).leader().is_none() {
@@ -233,20 +235,28 @@ impl<M: StateMachine> Core<M> {
                 continue;
             };
             let state = &entry.state;
-            if (state.leader(), state.soft.term, state.applied) == (from, term, index)
-                && self.is_idle(group)
-            {
+            if (state.leader(), state.soft.term) != (from, term) {
+                continue;
+            }
+
+            if state.applied == index && self.is_idle(group) {
                 self.quiesce(group);
+            } else {
+                self.facts.host.set_leader_quiesced(group, true);
             }
         }
 
         // An awake leader already sends Raft heartbeats, though perhaps less often than the peer expects.
         for group in heartbeat.missed {
             let Some(entry) = self.groups.get(&group) else { continue };
+            let is_from_leader = entry.state.leader() == from;
             if !self.facts.host.is_awake(group)
                 && quiescence::wakes_for_missed_leader(&entry.state, from)
             {
                 self.wake(group);
+            }
+            if is_from_leader {
+                self.facts.host.set_leader_quiesced(group, false);
             }
         }
     }

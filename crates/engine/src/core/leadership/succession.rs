@@ -22,6 +22,10 @@ use quorate_raft::{PeerState, PeerStatus};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+/// A peer sends something on every tick. An optional transfer waits for one that has been silent for
+/// longer than this, because a transfer that fails blocks writes for an election timeout.
+const SILENT_TICKS_MAX: u32 = 2;
+
 /// What `Leadership` needs to know about one group from the other parts.
 #[derive(Debug)]
 pub struct Situation<'a> {
@@ -192,7 +196,8 @@ impl Leadership {
         let status = facts.replica(group.id()).status();
         let needed = self.transfers.index_to_reach(group.id()).unwrap_or(status.commit);
         let is_caught_up = status.progress.iter().any(|it| it.id == to && it.matched >= needed);
-        if !is_caught_up || situation.unchecked.contains(&to) {
+        let is_silent = facts.host.silence.ticks(to) > SILENT_TICKS_MAX;
+        if !is_caught_up || is_silent || situation.unchecked.contains(&to) {
             return Choice::Wait;
         }
         Choice::Transfer { to, reason }

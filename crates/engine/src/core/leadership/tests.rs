@@ -110,6 +110,18 @@ fn a_leader_yields_only_to_a_higher_priority() {
 }
 
 #[test]
+fn a_leader_waits_for_a_preferred_member_that_has_fallen_silent() {
+    let mut leader = Leader::with_followers([70, 40]);
+    for _ in 0..3 {
+        leader.facts.host.silence.tick();
+    }
+    assert_eq!(leader.successor(Occasion::Review), None);
+
+    leader.facts.host.silence.heard(TWO);
+    assert_eq!(leader.successor(Occasion::Review), Some(TWO));
+}
+
+#[test]
 fn a_member_with_a_hung_disk_is_not_preferred() {
     let mut leader = Leader::with_followers([70, 60]);
     leader.facts.verdicts.hung_peers.insert(TWO);

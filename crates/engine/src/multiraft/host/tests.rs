@@ -136,6 +136,34 @@ fn a_quiesced_replica_is_evicted_once_its_commit_index_is_durable() {
 }
 
 #[test]
+fn a_woken_follower_waits_once_for_a_quiesced_leader_whose_node_is_heard() {
+    for (is_node_heard, has_answered) in [(true, false), (false, false), (true, true)] {
+        let heartbeat = MessageBody::Heartbeat { commit: BOOT_INDEX, context: 0 };
+        let mut host = follower();
+        receive(&mut host, heartbeat.clone());
+        host.silence.heard(LEADER);
+        host.quiesce(GROUP);
+
+        host.wake(GROUP);
+        if has_answered {
+            receive(&mut host, heartbeat);
+        }
+
+        let mut waits = || {
+            for _ in 0..4 {
+                host.silence.tick();
+                host.tick_group(GROUP);
+            }
+            if is_node_heard {
+                host.silence.heard(LEADER);
+            }
+            host.await_quiesced_leader(GROUP)
+        };
+        assert_eq!([waits(), waits()], [is_node_heard && !has_answered, false]);
+    }
+}
+
+#[test]
 fn a_stepped_group_is_listed_only_if_it_is_new_or_its_commit_index_has_changed() {
     let listed = |host: &mut Host| host.take_stepped().get(&GROUP).map(|it| it.commit);
     let mut host = follower();
