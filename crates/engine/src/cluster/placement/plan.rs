@@ -9,6 +9,7 @@
 
 use crate::cluster::state::ClusterState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
+use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, NodeId};
 use quorate_raft::buggify;
 use quorate_raft::types::prng::Prng;
@@ -145,10 +146,17 @@ impl<'a> Planner<'a> {
                 return Some((placement.homes.clone(), reason));
             }
 
+            // The replica may arrive before this command is applied. Until cluster version 6, the
+            // command would then drop it, so let the move finish.
+            let may_arrive = reason == Reason::Drained
+                && !self.unreachable.contains(&id)
+                && self.root.version < ClusterVersion::V6;
+
             // Without a replacement, drop `id` from the target only if `id` is being removed from
             // the cluster or does not serve the group yet. Otherwise keep the replica on `id`,
             // because that member may come back.
-            let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
+            let is_no_loss =
+                reason == Reason::Departs || !placement.homes.contains(&id) && !may_arrive;
             if replacement.is_some() || is_no_loss && !target.is_empty() {
                 return Some((target, reason));
             }

@@ -204,18 +204,21 @@ fn a_move_to_a_drained_member_is_not_undone_while_the_former_host_is_unreachable
 
 #[test]
 fn a_move_to_a_drained_member_is_not_cancelled_once_it_has_arrived() {
-    let mut root = Root::new(3, 0, 3);
-    root.state.version = ClusterVersion::V6;
-    root.create("k", 3, &[3]).expect("members 1 and 2 are a quorum");
-    let plan = |root: &Root| Planner::new(&root.state, &ids(&[]), &ids(&[])).moves().remove(0);
-    root.run(plan(&root)).expect("placed");
+    for version in [ClusterVersion::V5, ClusterVersion::V6] {
+        let mut root = Root::new(3, 0, 3);
+        root.state.version = version;
+        root.create("k", 3, &[3]).expect("members 1 and 2 are a quorum");
+        let plan = |root: &Root| Planner::new(&root.state, &ids(&[]), &ids(&[])).moves().pop();
+        root.run(plan(&root).expect("a replica is missing")).expect("placed");
 
-    root.mark(3, "", true, false);
-    let cancellation = plan(&root);
-    root.report(G, 1, 0, Stage::Arrived);
-    root.run(cancellation).expect("placed");
+        root.mark(3, "", true, false);
+        let cancellation = plan(&root);
+        assert_eq!(cancellation.is_some(), version == ClusterVersion::V6);
 
-    assert_eq!(root.of(G).target, ids(&[1, 2, 3]));
+        root.report(G, 1, 0, Stage::Arrived);
+        cancellation.map(|it| root.run(it)).transpose().expect("placed");
+        assert_eq!(root.of(G).target, ids(&[1, 2, 3]));
+    }
 }
 
 #[test]
