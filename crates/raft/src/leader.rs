@@ -306,7 +306,8 @@ impl Leader {
             peer.active = true;
         }
 
-        if is_proposing {
+        // A follower that is being probed may get no append, so it needs the heartbeat.
+        if is_proposing && self.is_streaming(common) {
             // The append postpones this heartbeat again.
             self.heartbeat_elapsed = common.config.heartbeat_ticks;
         } else {

@@ -471,7 +471,7 @@ pub enum Input {
     Wake {
         /// Number of ticks since the host last heard from the node that leads this group.
         silent_ticks: u32,
-        /// Whether a proposal follows. Its append then wakes the followers, without a heartbeat.
+        /// Whether a proposal follows. If its append will reach all followers, they get no heartbeat.
         is_proposing: bool,
     },
 }
