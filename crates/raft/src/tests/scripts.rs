@@ -11,6 +11,7 @@
 //! > boot 2 term=3 log=1,1,3                   replace the disk of 2: terms of entries 2, 3, ...
 //! > tick 1 10 | campaign 1 | propose 1 a b | change 1 +4 | read 1 77 | transfer 1 2
 //! > hurry 1 2 | unreachable 1 2 | wake 1 | trim 1 5 | checkpoint 1
+//! > wake 1 proposing                          wake for a proposal that follows
 //! > stamp 2 a b | lost 2 3                    propose in this term only; give up on the leader
 //! > deliver                                   deliver messages until none is left
 //! > deliver 3 1>2                             deliver at most three, on one link only
@@ -176,7 +177,10 @@ impl Script {
             "unreachable" => {
                 self.step(node(), Input::Unreachable(id(arg(1).expect("which"))));
             }
-            "wake" => self.step(node(), Input::Wake { silent_ticks: 0, is_proposing: false }),
+            "wake" => {
+                let is_proposing = arg(1) == Some("proposing");
+                self.step(node(), Input::Wake { silent_ticks: 0, is_proposing });
+            }
             "trim" => {
                 let index = LogIndex(number(arg(1).expect("an index")));
                 self.step(node(), Input::Trim { index });
