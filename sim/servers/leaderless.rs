@@ -73,7 +73,9 @@ async fn observe(world: Weak<World>, (group, host): (GroupId, usize), stream: &'
             leaderless_us = 0;
         }
 
-        let limit_us = limit_us(&world);
+        // A peer's report that it has lost its leader is as late as the link.
+        let lost_us = world.recorder.now_us().saturating_sub(leaderless_us);
+        let limit_us = limit_us(&world) + world.recorder.delay_to_us(host, lost_us);
         world.recorder.check(check_ended(stream, host, leaderless_us, limit_us));
         leaderless_us += world.plan.tick_us;
 

@@ -133,6 +133,13 @@ impl Recorder {
         self.count_delays(faults.message_delays(link, self.now_us(), rng.next_u64()))
     }
 
+    /// Returns by how much lasting faults can have delayed a message that `host` was sent at `sent_us`.
+    pub fn delay_to_us(&self, host: usize, sent_us: u64) -> u64 {
+        let faults = lock(&self.lasting_faults);
+        let slow = faults.between(sent_us, sent_us).filter(|it| it.fault != Fault::CutLink);
+        slow.filter(|it| it.links.iter().any(|link| link.1 == host)).map(|it| it.delay_us).sum()
+    }
+
     fn count_delays(&self, delays: impl Iterator<Item = (Fault, u64)>) -> u64 {
         delays.inspect(|(fault, _)| self.mattered(*fault)).map(|(_, us)| us).sum()
     }

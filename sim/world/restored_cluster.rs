@@ -29,7 +29,7 @@ use quorate_engine::boot::force_new_cluster::Tail;
 use quorate_engine::boot::{BootError, Bootstrap, force_new_cluster};
 use quorate_engine::cluster::membership::{cluster_id, member_id};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::io::{Disk, MemDisk, OpenMode, OverlayDisk};
 use quorate_raft::types::prng::Prng;
 use quorate_storage::wal::WalOptions;
 use std::fmt::Debug;
@@ -288,7 +288,10 @@ fn snapshot(
     let mut config = BootConfig::new("/data", core, Bootstrap::Never);
     config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     config.chunk_bytes = plan.snapshot_chunk_bytes;
-    let survivor = force_new_cluster::caught_up(shared(directory), config, Tail::Committed)
+
+    // As in the restore commands, an overlay takes the recovery's writes, so the disk may be full.
+    let overlay = Arc::new(OverlayDisk::new(shared(directory)));
+    let survivor = force_new_cluster::caught_up(overlay, config, Tail::Committed)
         .map_err(|error| error.to_string())?;
     save(&survivor.state.applier).map_err(|error| error.to_string())
 }

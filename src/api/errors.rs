@@ -88,6 +88,14 @@ pub fn catching_up(why: &CatchingUp) -> Status {
     Status::unavailable(format!("quorate: {}", why.describe("keyspace")))
 }
 
+/// Refuses a forwarded call that would get an older state than its client may have seen.
+pub(crate) fn behind_forwarder() -> Status {
+    Status::unavailable(
+        "quorate: member is catching up in this keyspace: it lacks writes that the forwarding \
+         member has served",
+    )
+}
+
 pub(crate) fn is_catching_up(status: &Status) -> bool {
     status.message().starts_with("quorate: member is catching up in ")
 }

@@ -44,7 +44,7 @@ pub(crate) use failover::LEADERLESS_ELECTIONS;
 pub use growth::admits_rewrites;
 pub use quorate_backup::restore;
 pub use restore::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
-pub(crate) use service::Outage;
+pub(crate) use service::{Outage, Served};
 pub use start::Running;
 pub use watches::{WatchRegistry, WatchStream};
 

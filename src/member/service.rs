@@ -22,6 +22,14 @@ pub(super) struct Relayed {
     source: AtomicU64,
 }
 
+/// The newest state of a keyspace that a member's clients may have seen. A member that serves them in its
+/// place must have reached that.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Served {
+    pub index: u64,
+    pub revision: i64,
+}
+
 pub(super) fn is_behind_relayed(slot: &GroupSlot) -> bool {
     let Relayed { index, revision, .. } = &slot.frontend.relayed;
     if index.load(Ordering::Acquire) > slot.applied().0 {
@@ -148,7 +156,7 @@ impl NodeHandle {
         }
     }
 
-    pub(crate) fn relayed_index(&self) -> u64 {
+    fn relayed_index(&self) -> u64 {
         self.slot.frontend.relayed.index.load(Ordering::Acquire)
     }
 
@@ -170,15 +178,34 @@ impl NodeHandle {
 
     /// Waits while `is_behind_relayed` holds, for at most a request timeout.
     pub(crate) async fn reach_relayed(&self) -> Result<(), ApiError> {
+        let has_reached = self.catch_up(self.request_timeout(), || self.is_behind_relayed()).await;
+        has_reached.then_some(()).ok_or(ApiError::Timeout)
+    }
+
+    pub(crate) fn served(&self) -> Served {
+        let revision = self.slot.frontend.relayed.revision.load(Ordering::Acquire);
+        Served { index: self.applied_index().max(self.relayed_index()), revision }
+    }
+
+    /// Waits until this replica has what another member has `served`, and returns whether it has. The wait
+    /// is short, because that member can also serve the call itself.
+    pub(crate) async fn reach(&self, served: Served) -> bool {
+        let is_behind =
+            || self.applied_index() < served.index || self.slot.view().revision() < served.revision;
+        self.catch_up(self.election_timeout() / 2, is_behind).await
+    }
+
+    /// Returns false if `is_behind` still holds after `limit`.
+    async fn catch_up(&self, limit: Duration, is_behind: impl Fn() -> bool) -> bool {
         let began = self.now();
-        while self.is_behind_relayed() && !self.is_closed() {
+        while is_behind() && !self.is_closed() {
             let waited = self.now().since(began);
-            if waited >= self.request_timeout() {
-                return Err(ApiError::Timeout);
+            if waited >= limit {
+                return false;
             }
             self.sleep_until(self.now() + Duration::from_millis(1) + waited / 8).await;
         }
-        Ok(())
+        true
     }
 
     pub(crate) fn is_only_replica(&self) -> bool {

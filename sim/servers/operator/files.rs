@@ -12,6 +12,7 @@ use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub const STORE: &str = "/data/member/snap/db";
 /// Maximum age of the data in a member's store file. It is what docs/recovery/store-file.md promises under
@@ -90,7 +91,11 @@ impl Operator {
         self.expose_starts();
         self.pause(0, 3 * SECOND).await;
         let homes = reach::homes(&self.world);
-        let save = |channel| client::snapshot_allowing(channel, self.chance(2));
+
+        // The member that is down stays so, and a refusal would be repeated unless gaps are allowed.
+        let allows_gaps = AtomicBool::new(self.chance(2));
+        let save =
+            |channel| client::snapshot_allowing(channel, allows_gaps.swap(true, Ordering::Relaxed));
         let saved = self.client.retry("snapshot", &others, save).await;
         self.keep_snapshot(from_us, homes, saved);
         self.start(down).await?;

@@ -211,7 +211,8 @@ impl Services {
                 };
 
                 is_repeated.store(true, Ordering::Relaxed);
-                let call = detour.channel(host, None).call(detour.request(body));
+                let repetition = detour.clone().serializable(peeked.is_serializable());
+                let call = repetition.channel(host, None).call(repetition.request(body));
                 let response = biased_select! {
                     response = call => response,
                     () = detour.until_failed(host) => continue,
@@ -239,7 +240,9 @@ impl Services {
         peeked: &Peeked,
         in_flight: Option<&InFlight>,
     ) -> Result<Option<Response<Body>>, Status> {
-        let detour = Detour::new(self.destination.clone(), rpc, request).of_client(in_flight);
+        let detour = Detour::new(self.destination.clone(), rpc, request)
+            .of_client(in_flight)
+            .serializable(peeked.is_serializable());
         let copy = peeked.body();
         let is_kept = copy.is_some();
 
@@ -251,13 +254,6 @@ impl Services {
                 forwarded.headers_mut().insert(name, value.clone());
             }
         }
-
-        // The host can be behind the member that has answered an earlier request.
-        let relayed = self.node.relayed_index();
-        let is_outdated = |response: &Response<Body>| {
-            peeked.is_serializable()
-                && forwarding::applied_index(response).is_some_and(|it| it < relayed)
-        };
 
         // A write can come back too, as long as it still waits for its tunnel to open.
         let is_given_up = async {
@@ -274,9 +270,7 @@ impl Services {
         };
 
         match outcome {
-            Ok(response) if is_kept && (is_outdated(&response) || is_not_ready(&response)) => {
-                Ok(None)
-            }
+            Ok(response) if is_kept && is_not_ready(&response) => Ok(None),
             Ok(response) => Ok(Some(forwarding::accept(&self.node, host, response))),
             Err(status) if is_kept && (is_withheld(&status) || peeked.is_repeatable()) => Ok(None),
             Err(status) => Err(status),
@@ -309,7 +303,7 @@ fn without_promise_of_withdrawal(rpc: &Rpc, response: Response<Body>) -> Respons
     }
 }
 
-/// Returns whether the other member has restarted, and has not begun the call.
+/// Returns whether the other member has restarted or is behind this one, and has not begun the call.
 fn is_not_ready(response: &Response<Body>) -> bool {
     Status::from_header_map(response.headers()).is_some_and(|it| is_catching_up(&it))
 }

@@ -166,7 +166,8 @@ impl Services {
         let must_wait = !node.has_leader() && needs_leader(request.headers())
             || !node.is_current() && rpc.needs_state()
             || node.is_behind_relayed() && rpc.is_for_any_member()
-            || forwarding::needs_barrier(&request);
+            || forwarding::needs_barrier(&request)
+            || forwarding::read_served(&request).is_some();
         if must_wait {
             return Box::pin(self.clone().call_when_current(rpc, request, in_flight));
         }
@@ -187,6 +188,7 @@ impl Services {
     ) -> http::Response<TonicBody> {
         let node = &self.node;
         let (headers, needs_barrier) = (request.headers(), forwarding::needs_barrier(&request));
+        let served = forwarding::read_served(&request);
         let admitted = async {
             if rpc.needs_state() {
                 first_leader(node, headers, rpc.method() == "Watch").await?;
@@ -201,6 +203,11 @@ impl Services {
             }
             if needs_barrier {
                 node.read_barrier().await?;
+            }
+            if let Some(served) = served
+                && !node.reach(served).await
+            {
+                return Err(errors::behind_forwarder());
             }
             Ok(())
         };
@@ -266,6 +273,12 @@ impl Services {
         let user = login.iter().flatten().next().map_or("", |login| &login.caller.user);
         let client = in_flight.as_ref().and_then(|it| it.attribute(&self.node, user));
         let node = KeyspaceAccess::from(self.node.for_client(client.cloned()));
+
+        // The member that relays a watch may have forgotten the token, and must be able to take the stream back.
+        let is_relayed =
+            rpc.method() == "Watch" && request.extensions().get() == Some(&Hop::Detour);
+        let voucher = login.iter().flatten().filter(|_| is_relayed).find_map(Login::voucher);
+
         let login = match login {
             Ok(login) => login.filter(|_| rpc.kind != rpc_table::Kind::BidiStream),
             Err(status) => return status.into_http(),
@@ -313,7 +326,11 @@ impl Services {
         };
 
         let call = Incoming { request, message_bytes_max };
-        self.serve(rpc, node, call, in_flight.clone(), &meter).await
+        let mut response = self.serve(rpc, node, call, in_flight.clone(), &meter).await;
+        if let Some(voucher) = voucher {
+            forwarding::write_voucher(response.headers_mut(), &voucher);
+        }
+        response
     }
 
     /// Returns the login of a stream, if this member can tell it at once. It only names the client.

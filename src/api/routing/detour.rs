@@ -11,7 +11,7 @@ use crate::api::admission::require_leader::{is_go_client, needs_leader};
 use crate::api::connection::server::ConnectionInfo;
 use crate::api::rpc_table::Rpc;
 use crate::member::clients::Source;
-use crate::member::logins::Login;
+use crate::member::logins::Voucher;
 use crate::member::{NodeHandle, Outage};
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use quorate_engine::io::BoxFuture;
@@ -49,6 +49,8 @@ pub(crate) struct Detour {
     movable: Option<InFlight>,
     /// A stream that has opened during an outage has nowhere else to go.
     has_been_served: bool,
+    /// Whether the other member would answer from its own state, without asking a quorum.
+    may_be_stale: bool,
 }
 
 /// Returns whether a service may look at this header.
@@ -74,12 +76,19 @@ impl Detour {
             loopback: None,
             movable: None,
             has_been_served: false,
+            may_be_stale: matches!(rpc.method(), "Watch" | "Observe" | "Leader"),
         }
     }
 
     /// Makes the other member attribute the call to the client that has sent it.
     pub fn of_client(mut self, in_flight: Option<&InFlight>) -> Detour {
         self.source = in_flight.and_then(InFlight::source).cloned();
+        self
+    }
+
+    /// Records what the call's first message says about its consistency.
+    pub fn serializable(mut self, is_serializable: bool) -> Detour {
+        self.may_be_stale |= is_serializable;
         self
     }
 
@@ -206,13 +215,13 @@ impl Detour {
     /// After a crash, this member does not know what it has served, so any other may be behind that.
     fn may_go_back_in_time(&self) -> bool {
         let cause = self.replica().and_then(|replica| replica.catching_up()).map(|it| it.cause);
-        let may_be_stale = ["Range", "RangeStream", "Txn", "Watch", "Observe", "Leader"];
-        cause == Some(Cause::UncleanShutdown) && may_be_stale.contains(&self.rpc.method())
+        let may_read = matches!(self.rpc.method(), "Range" | "RangeStream" | "Txn");
+        cause == Some(Cause::UncleanShutdown) && (self.may_be_stale || may_read)
     }
 
     /// Returns a channel to `member`, which may be this one, whose requests carry the client's metadata.
-    /// `login` is one that this member has accepted earlier.
-    pub fn channel(&self, member: NodeId, login: Option<&Login>) -> RelayChannel {
+    /// `accepted` stands for a login that a member has accepted for this call earlier.
+    pub fn channel(&self, member: NodeId, accepted: Option<Voucher>) -> RelayChannel {
         let Destination { node, keyspace, relay, .. } = &*self.destination;
 
         // The other member expects the name as a client's certificate has it.
@@ -230,11 +239,13 @@ impl Detour {
         forwarding::write_hop(&mut headers, Hop::Detour);
         if self.may_go_back_in_time() {
             forwarding::write_barrier(&mut headers);
+        } else if let Some(replica) = self.replica().filter(|_| self.may_be_stale) {
+            forwarding::write_served(&mut headers, replica.served());
         }
 
         let credentials = Credentials::of(&headers, &Default::default());
         let known = self.replica().and_then(|replica| credentials.known_login(&replica));
-        if let Some(voucher) = known.as_ref().or(login).and_then(Login::voucher) {
+        if let Some(voucher) = known.and_then(|login| login.voucher()).or(accepted) {
             forwarding::write_voucher(&mut headers, &voucher);
         }
 

@@ -11,9 +11,9 @@ use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::{ConnectionLoad, InFlight};
 use crate::api::connection::server::{ConnectionInfo, Serves};
 use crate::api::relay_channels::{connection_lost_status, unreachable_status};
-use crate::member::NodeHandle;
 use crate::member::clients::Source;
 use crate::member::logins::Voucher;
+use crate::member::{NodeHandle, Served};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -42,6 +42,8 @@ const VOUCHER: &str = "quorate-via-login";
 pub(crate) const RESUME: &str = "quorate-via-resume";
 /// In a detour: the call must see every write that was acknowledged before it.
 const BARRIER: &str = "quorate-via-barrier";
+/// In a detour: the index and the revision that the call's state must have reached.
+const SERVED: &str = "quorate-via-served";
 /// In the response to a detour: the index that the serving member had applied.
 const APPLIED: &str = "quorate-via-applied";
 const PORTS: [Serves; 5] =
@@ -64,7 +66,7 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         Some(name) => headers.insert(CERTIFICATE, text(&name.0)),
         None => headers.remove(CERTIFICATE),
     };
-    for name in [HOP, VOUCHER, RESUME, BARRIER, CONNECTION, ADMINISTRATOR] {
+    for name in [HOP, VOUCHER, RESUME, BARRIER, SERVED, CONNECTION, ADMINISTRATOR] {
         headers.remove(name);
     }
 
@@ -98,11 +100,26 @@ pub(crate) fn needs_barrier<B>(request: &Request<B>) -> bool {
     request.extensions().get() == Some(&Hop::Detour) && request.headers().contains_key(BARRIER)
 }
 
+pub(crate) fn write_served(headers: &mut HeaderMap, Served { index, revision }: Served) {
+    headers.insert(SERVED, text(&format!("{index} {revision}")));
+}
+
+/// Returns what the sender of a detour has served, if the call could otherwise get an older state.
+pub(crate) fn read_served<B>(request: &Request<B>) -> Option<Served> {
+    if request.extensions().get() != Some(&Hop::Detour) {
+        return None;
+    }
+
+    let text = read_text(request.headers(), SERVED)?;
+    let (index, revision) = text.split_once(' ')?;
+    Some(Served { index: index.parse().ok()?, revision: revision.parse().ok()? })
+}
+
 pub(crate) fn write_voucher(headers: &mut HeaderMap, Voucher { user, password }: &Voucher) {
     headers.insert(VOUCHER, text(&format!("{} {user}", password.0)));
 }
 
-/// Returns the voucher of a request that has arrived through a tunnel.
+/// Returns the voucher of a request or a response that has arrived through a tunnel.
 pub(crate) fn read_voucher(node: &NodeHandle, headers: &HeaderMap) -> Option<Voucher> {
     // A member of an earlier release would pass on such a header of its client.
     let text = read_text(headers, VOUCHER)
@@ -117,7 +134,7 @@ pub(crate) fn write_applied(node: &NodeHandle, response: &mut Response<Body>) {
 }
 
 /// Returns the index that the sender of this response to a detour has applied.
-pub(crate) fn applied_index(response: &Response<Body>) -> Option<u64> {
+fn applied_index(response: &Response<Body>) -> Option<u64> {
     response.headers().get(APPLIED)?.to_str().ok()?.parse().ok()
 }
 

@@ -153,6 +153,7 @@ impl Observer {
 
     async fn step(&mut self) -> Result<(), Status> {
         if let Some((key, revision)) = self.resumes_after.clone() {
+            let revision = self.recipe.unchanged_until(&key, revision).await;
             let watch = self.recipe.watch(KeyRange::single(key), revision.saturating_add(1));
             self.range_watch = watch.await.ok();
             self.resumes_after = None;

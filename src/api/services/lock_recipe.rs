@@ -9,7 +9,7 @@
 //! match that, convert an `ApiError` with the function `unknown`. A plain `?` keeps the error's
 //! code.
 
-use super::access::{KeyspaceAccess, Read};
+use super::access::{KeyspaceAccess, MayLag, Read};
 use super::common::{header, unexpected};
 use crate::api::admission::stream_rights::{Right, StreamRight};
 use crate::api::errors::row;
@@ -218,6 +218,23 @@ impl Recipe {
     pub async fn owner(&self, prefix: &KeyRange) -> Result<(Option<KeyValue>, i64), Status> {
         let ([owner], revision) = self.first_keys([first_created(prefix)]).await?;
         Ok((owner, revision))
+    }
+
+    /// Returns the revision after which a watch finds the changes of a `key` that was written at `revision`.
+    /// That is the compacted revision if the key was still the same then.
+    pub async fn unchanged_until(&self, key: &Bytes, revision: i64) -> i64 {
+        let view = self.node.local_view(MayLag);
+        let compacted = view.compact_revision();
+        if compacted <= revision {
+            return revision;
+        }
+
+        let request = RangeRequest { revision: compacted, keys_only: true, ..get(key.clone()) };
+        let Ok(read) = view.read(request) else { return revision };
+        let replies = range_reads::small_ranges(&self.node, vec![read]).await.unwrap_or_default();
+        let is_unchanged =
+            replies.iter().flat_map(|it| &it.kvs).any(|it| it.mod_revision == revision);
+        if is_unchanged { compacted } else { revision }
     }
 
     /// Watches `range` from revision `start`, for as long as the caller may read it.

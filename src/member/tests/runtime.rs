@@ -3,6 +3,7 @@
 use super::lone_config;
 use crate::api::relay_channels::{Relay, RelayChannel};
 use crate::api::responses::range_reads::Paused;
+use crate::member::Served;
 use crate::member::handle::RequestLimits;
 use crate::member::start;
 use crate::member::start::{Running, StartConfig};
@@ -171,6 +172,22 @@ async fn a_keyspace_that_is_behind_a_relayed_answer_stays_in_memory() {
     running.handle.load(group).await.unwrap().note_relayed_index(NodeId(7), 1_000);
 
     assert!(!shared.evict(group));
+    running.stop();
+}
+
+#[tokio::test]
+async fn a_member_takes_over_a_read_only_if_it_has_what_the_other_has_served() {
+    let (_io, running) = started(&MemDisk::new(1), 1).await;
+    let node = &running.handle;
+    super::wait_until("the member serves", || node.is_current()).await;
+
+    let own = node.served();
+    assert!(own.index > 0 && node.reach(own).await);
+    assert!(!node.reach(Served { index: 1_000, ..own }).await);
+    assert!(!node.reach(Served { revision: 1_000, ..own }).await);
+
+    node.note_relayed_index(NodeId(7), 1_000);
+    assert_eq!(node.served().index, 1_000);
     running.stop();
 }
 

@@ -122,6 +122,9 @@ fn calls_renewals_locks_and_observers_are_served_by_another_member() {
         };
         assert_eq!(next_value().await, "1");
 
+        // The observer has missed nothing, although the revision of its value is gone.
+        compact(leader, &[]).await;
+
         let (renewals, receiver) = mpsc::unbounded_channel();
         let mut leases = pb::lease_client::LeaseClient::new(channel(&victim.client()));
         let renewed = leases.lease_keep_alive(UnboundedReceiverStream::new(receiver)).await;
@@ -194,15 +197,23 @@ fn a_login_holds_at_the_other_member_until_its_password_changes() {
         let mut watch = Watch::open(victim, ann).await;
         let id = watch.create("k").await;
 
-        // The other members forget a token that only this one sees.
+        // A member forgets a token that only another one sees.
+        let leaders_token = log_in(leader, "root", "secret").await;
+        let at_leader = &[("token", leaders_token.as_str())];
         for _ in 0..9 {
             kv(victim).range(with(ann, get("k"))).await.expect("a read");
+            kv(leader).range(with(at_leader, get("k"))).await.expect("a read");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let _tracer = stop_applying(victim, leader, &[ROOT]);
+        let tracer = stop_applying(victim, leader, &[ROOT]);
+        kv(leader).range(with(at_leader, get("k"))).await.expect("a read");
         kv(victim).range(with(ann, get("k"))).await.expect("a read");
         let revision = write(victim, ann, "k").await;
         watch.expect(id, &[revision]).await;
+
+        let mut begun_elsewhere = Watch::open(victim, at_leader).await;
+        begun_elsewhere.create("unwritten").await;
+        let substitute = begun_elsewhere.source().await;
 
         let new = log_in(victim, "root", "secret").await;
         let mut second = Watch::open(victim, &[("token", &new)]).await;
@@ -227,6 +238,14 @@ fn a_login_holds_at_the_other_member_until_its_password_changes() {
         assert!(watch.next().await.expect_err("the right has ended").message().contains("log in"));
         let refused = kv(victim).put(with(ann, put("k"))).await.expect_err("the login has ended");
         assert_eq!(refused.code(), Code::Unauthenticated);
+
+        drop(tracer);
+        let comes_back = async {
+            while begun_elsewhere.source().await == substitute {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        in_time("the return of a stream whose token this member has forgotten", comes_back).await;
     });
 }
 

@@ -125,6 +125,12 @@ impl Watch {
         response.watch_id
     }
 
+    /// Returns the ID of the member that serves the stream now.
+    async fn source(&mut self) -> u64 {
+        let progress = self.ask(RequestUnion::ProgressRequest(Default::default())).await;
+        progress.header.expect("a header").member_id
+    }
+
     /// Asserts that the next responses are exactly the events of these revisions, for the watcher `id`.
     async fn expect(&mut self, id: i64, revisions: &[i64]) {
         let mut seen = Vec::new();

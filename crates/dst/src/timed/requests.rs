@@ -58,6 +58,23 @@ impl Request {
         paths.timing.client_us + tunnel_us + each.sum::<u64>()
     }
 
+    /// Returns the bound of a write that began without a leader, if its member may have passed it on to a
+    /// starved one. That member may have had no turn yet to say that it has no leader either.
+    fn relayed_us(&self, paths: &Paths<'_>, tenure: &Tenure) -> u64 {
+        let may_be_relayed = paths.timing.relays_calls
+            && self.demands.contains(&Demand::Write)
+            && self.began_us < tenure.from_us;
+        let starved = paths.faults.iter().filter(|it| may_be_relayed && it.fault == Fault::Starved);
+
+        let through = |&peer: &usize| {
+            let at_peer = Request { member: peer, ..self.clone() };
+            paths.hop_us(self.member, peer)
+                + at_peer.bound_us(paths, tenure.member)
+                + paths.hop_us(peer, self.member)
+        };
+        starved.flat_map(|it| &it.members).map(through).max().unwrap_or(0)
+    }
+
     fn describe(&self) -> String {
         let Request { what, group, member, began_us, ended_us, .. } = self;
         let took = millis(ended_us - began_us);
@@ -289,7 +306,8 @@ impl TimeChecker {
             let ready_us =
                 self.refetched_at_us(request, &whole_time).max(self.installed_at_us(request));
             let start_us = from_us.max(self.settled_at_us(request, tenure)).max(ready_us);
-            let bound_us = request.bound_us(&paths, leader);
+            let bound_us = request.bound_us(&paths, leader).max(request.relayed_us(&paths, tenure))
+                + self.first_tunnel_us(request, &paths, leader);
             ensure!(
                 until_us.min(tenure.until_us) <= start_us + bound_us,
                 "slow-request",
@@ -305,6 +323,14 @@ impl TimeChecker {
             }
         }
         Ok(due_us)
+    }
+
+    /// A member that is catching up passes calls on. Its first tunnel takes three round trips, which may
+    /// outlast the catching up.
+    fn first_tunnel_us(&self, request: &Request, paths: &Paths<'_>, leader: usize) -> u64 {
+        let Request { member, began_us, .. } = *request;
+        let is_relayed = self.timing.relays_calls && !self.has_run(member, began_us, began_us);
+        if is_relayed { 6 * paths.delay_us(|it| it.joins(member, leader)) } else { 0 }
     }
 
     /// Returns whether the request is a write that its member cannot safely resend.
@@ -547,6 +573,12 @@ impl TimeChecker {
         });
         let ready_us = settled_us.max(self.installed_at_us(request));
         let start_us = from_us.max(self.masked_at_us(until_us)).max(ready_us);
+
+        // If a cut ends before the leader must have handed over, nothing resends the write that it has swallowed.
+        let is_still_cut = self.faults.active(start_us).any(|it| it.fault == Fault::CutLink);
+        if !is_still_cut && self.may_be_dropped(request, until_us) {
+            return Ok(NEVER_US);
+        }
 
         let cause = match self.is_stopped_by_store(request) {
             true => "the leader's store is hung",

@@ -99,6 +99,23 @@ fn check_requests() {
         checker.check_wait(&request(Demand::Read, 7 * SECOND, RequestEnd::Unanswered))
     });
 
+    // A write that a cut link has swallowed needs another leader only if the cut lasts.
+    control("unmasked-fault", |corrupt| {
+        let mut checker = checker(None);
+        let until_us = if corrupt { NEVER_US } else { NOW_US + 3 * SECOND };
+        checker.faults.0.push(LastingFault {
+            fault: Fault::CutLink,
+            members: Vec::new(),
+            links: vec![(0, 1), (1, 0)],
+            from_us: NOW_US - MS,
+            until_us,
+            recovered_us: until_us,
+            delay_us: NEVER_US,
+            gap_us: 0,
+        });
+        checker.check_wait(&request(Demand::Write, 6 * SECOND, RequestEnd::Unanswered))
+    });
+
     control("needless-failure", |corrupt| {
         let mut checker = checker(None);
         if !corrupt {

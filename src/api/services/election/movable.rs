@@ -1,8 +1,8 @@
 //! Continues an `Observe` stream at another member while this one cannot serve it.
 //!
-//! The stream resumes after the latest value that its client has got. A member that has compacted that
-//! revision begins with the current leader instead. If that skips a proclamation, the stream first waits
-//! for its own member, as a watch does.
+//! The stream resumes after the latest value that its client has got. A member that has compacted a
+//! later change of that key begins with the current leader instead. If that skips a proclamation, the
+//! stream first waits for its own member, as a watch does.
 
 use super::Observer;
 use crate::api::errors;
@@ -165,8 +165,8 @@ impl MovableObserver {
 
     async fn move_to(&mut self, host: NodeId) {
         let detour = self.detour.as_ref().expect("it has named the host");
-        let login = self.local.recipe.caller.as_ref();
-        let mut client = ElectionClient::new(detour.channel(host, login));
+        let voucher = self.local.recipe.caller.as_ref().and_then(|login| login.voucher());
+        let mut client = ElectionClient::new(detour.channel(host, voucher));
 
         let mut request = Request::new(pb::LeaderRequest { name: self.name.clone() });
         if let Some(sent) = &self.sent {

@@ -258,7 +258,8 @@ impl Renewer {
 
     /// Returns `None` if `host` cannot serve after all.
     async fn renew_at(&self, detour: &Detour, host: NodeId, leases: &[LeaseId]) -> Option<Renewed> {
-        let mut client = LeaseClient::new(detour.channel(host, self.accepted.get()));
+        let voucher = self.accepted.get().and_then(Login::voucher);
+        let mut client = LeaseClient::new(detour.channel(host, voucher));
         let requests =
             Vec::from_iter(leases.iter().map(|it| pb::LeaseKeepAliveRequest { id: it.0 }));
         let mut renewed = Renewed::default();

@@ -9,11 +9,13 @@ mod messages;
 mod watchers;
 
 use super::resume::Resume;
+use crate::api::errors::is_catching_up;
 use crate::api::relay_channels::connection_lost_status;
 use crate::api::routing::detour::Detour;
+use crate::api::routing::forwarding;
 use crate::api::step_stream::unfold;
 use crate::member::LEADERLESS_ELECTIONS;
-use crate::member::logins::Login;
+use crate::member::logins::{Login, Voucher};
 use crate::member::time_slice::TimeSlice;
 use bytes::Bytes;
 use futures_util::stream::{SelectAll, StreamExt as _, select_all};
@@ -82,7 +84,16 @@ async fn open(
 ) -> Result<Response<BoxStream<WatchFrame>>, Status> {
     let detour = request.extensions_mut().remove().expect("the caller has added it");
     let mut relay = Relay::new(detour, None, Watchers::default());
-    relay.move_to(relay.wanted_member(), true).await?;
+    let (wanted, own) = (relay.wanted_member(), relay.detour.node().member_id());
+
+    match relay.move_to(wanted, true).await {
+        Err(status)
+            if is_catching_up(&status) && wanted != own && relay.detour.replica().is_some() =>
+        {
+            relay.move_to(own, true).await?;
+        }
+        outcome => outcome?,
+    }
     Ok(respond(relay, request))
 }
 
@@ -102,8 +113,8 @@ fn respond(
 
 pub(super) struct Relay {
     detour: Detour,
-    /// The login that this member has accepted for the stream, if any.
-    login: Option<Login>,
+    /// The login that a member has accepted for the stream. The next member may not know its token.
+    voucher: Option<Voucher>,
     watchers: Watchers,
     feed: Option<Feed>,
     /// Since when the stream has had no feed that works.
@@ -135,7 +146,7 @@ impl Relay {
     pub fn new(detour: Detour, login: Option<Login>, watchers: Watchers) -> Relay {
         Relay {
             detour,
-            login,
+            voucher: login.and_then(|login| login.voucher()),
             watchers,
             feed: None,
             unfed_since: None,
@@ -160,7 +171,7 @@ impl Relay {
 
         let mut request = detour.request(Body::new(RequestBody { first, later }));
         resume.write(request.headers_mut());
-        let response = detour.channel(member, self.login.as_ref()).call(request);
+        let response = detour.channel(member, self.voucher.clone()).call(request);
 
         // No event is passed on meanwhile. A new stream has none to lose, and waits as at any member.
         let node = detour.node();
@@ -176,6 +187,10 @@ impl Relay {
         if let Some(status) = Status::from_header_map(response.headers()) {
             return Err(status);
         }
+        if let Some(voucher) = forwarding::read_voucher(node, response.headers()) {
+            self.voucher = Some(voucher);
+        }
+
         Ok(Feed {
             member,
             requests,
