@@ -19,6 +19,8 @@ const TTL_SECONDS_MAX: i64 = 24 * 3_600;
 pub struct Renewals {
     /// The latest time at which each lease can have been granted or renewed.
     latest_us: BTreeMap<(GroupId, LeaseId), u64>,
+    /// The leases that existed at the previous check.
+    existing: BTreeSet<(GroupId, LeaseId)>,
     /// Until when each open renewal's lease was promised when the renewal began.
     promised_us: BTreeMap<CallId, u64>,
     /// The leases that a client has asked to revoke.
@@ -136,12 +138,21 @@ pub fn check_abandoned_leases(world: &mut World) -> Checked {
     let open = world.clients.iter().flat_map(|client| client.open.values());
     open.for_each(|it| world.app.renewals.expect(it.group, &it.call, now_us));
 
+    let existed = std::mem::take(&mut world.app.renewals.existing);
     for group in world.groups() {
         let leases = Vec::from_iter(world.app.history.model(group).lease_ttls());
         for (id, ttl_seconds) in leases {
+            let Renewals { latest_us, existing, .. } = &mut world.app.renewals;
+            existing.insert((group, id));
+
+            // A delayed grant can take effect after its call has timed out.
+            let latest_us = latest_us.entry((group, id)).or_default();
+            if !existed.contains(&(group, id)) {
+                *latest_us = now_us.max(*latest_us);
+            }
+
             let ttl_us = ttl_seconds.min(TTL_SECONDS_MAX) as u64 * SECOND;
-            let due_us =
-                *world.app.renewals.latest_us.entry((group, id)).or_insert(now_us) + ttl_us;
+            let due_us = *latest_us + ttl_us;
             if now_us <= due_us {
                 continue;
             }

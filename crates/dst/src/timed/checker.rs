@@ -84,6 +84,8 @@ pub struct TimeChecker {
     pub is_masking_checked: bool,
     /// By a member and the beginning of a fault of its store, when a checkpoint has first revealed that.
     store_delayed_us: BTreeMap<(usize, u64), u64>,
+    /// By the same key, when a slight fault of the store has first held up writes.
+    first_shortage_us: BTreeMap<(usize, u64), u64>,
     /// Until when each task has last been short of memory.
     short_of_memory_us: BTreeMap<(usize, Task), u64>,
     /// The requests that have met a lasting fault, and those of them that had no bound below the timeout.
@@ -113,6 +115,7 @@ impl TimeChecker {
             snapshots: BTreeMap::new(),
             is_masking_checked: true,
             store_delayed_us: BTreeMap::new(),
+            first_shortage_us: BTreeMap::new(),
             short_of_memory_us: BTreeMap::new(),
             caught_up_us: BTreeMap::new(),
             bounded: Cell::default(),
@@ -149,10 +152,34 @@ impl TimeChecker {
         paths
     }
 
+    /// Like `paths_met`, but without the voters that may still wait for entries from the `leader`'s WAL. They
+    /// have just returned, and a read of that WAL waits for its stalled sync.
+    pub(super) fn paths_led_by(&self, leader: usize, from_us: u64, until_us: u64) -> Paths<'_> {
+        let mut paths = self.paths_met(from_us, until_us);
+        let stalls =
+            paths.faults.iter().filter(|it| it.device() == Some(Device::Wal) && it.affects(leader));
+        let stalled_us = stalls.map(|it| it.from_us.max(from_us.saturating_sub(it.delay_us))).min();
+
+        if let Some(since_us) = stalled_us {
+            paths.present.retain(|it| *it == leader || self.has_run(*it, since_us, until_us));
+        }
+        paths
+    }
+
     /// Records whether `task` of `member` has to wait for a disk, so that its memory stays bounded.
     pub(crate) fn on_memory(&mut self, now_us: u64, member: usize, task: Task, is_short: bool) {
         if is_short {
             self.short_of_memory_us.insert((member, task), NEVER_US);
+
+            // A store whose single delays are tolerable shows no harm until it cannot keep up.
+            let is_slight = |it: &&LastingFault| {
+                it.device() == Some(Device::Store) && it.delay_us <= self.timing.election_us / 4
+            };
+            for fault in self.faults.active(now_us).filter(is_slight) {
+                if fault.affects(member) {
+                    self.first_shortage_us.entry((member, fault.from_us)).or_insert(now_us);
+                }
+            }
         } else if let Some(until_us) = self.short_of_memory_us.get_mut(&(member, task)) {
             *until_us = now_us.min(*until_us);
         }
@@ -193,7 +220,8 @@ impl TimeChecker {
     pub(super) fn masked_at_us(&self, now_us: u64) -> u64 {
         let onsets = self.faults.begun_by(now_us).map(|it| it.from_us);
         let absences = self.away.iter().flat_map(|it| [it.from_us, it.until_us]);
-        let events = absences.chain(self.store_delayed_us.values().copied());
+        let revealed = self.store_delayed_us.values().chain(self.first_shortage_us.values());
+        let events = absences.chain(revealed.copied());
         let events = events.chain([self.last_event_us]).filter(|at_us| *at_us <= now_us);
         let latest_us = onsets.chain(events).max().unwrap_or(0);
 

@@ -284,12 +284,12 @@ impl TimeChecker {
         from_us: u64,
         until_us: u64,
     ) -> Result<u64, Violation> {
-        let paths = self.paths_met(from_us, until_us);
         let whole_time = self.paths(Standard::MembersUsed, request.began_us, request.ended_us);
         let mut due_us = NEVER_US;
 
         for tenure in self.tenures.get(&request.group).into_iter().flatten() {
             let leader = tenure.member;
+            let paths = self.paths_led_by(leader, from_us, until_us);
             if !paths.is_steady(leader)
                 || !paths.stays_in_touch(request.group, request.member, leader)
             {
@@ -325,12 +325,12 @@ impl TimeChecker {
         Ok(due_us)
     }
 
-    /// A member that is catching up passes calls on. Its first tunnel takes three round trips, which may
-    /// outlast the catching up.
+    /// A member that is catching up passes calls on. Its first tunnel takes three round trips, and a stream's
+    /// opening and first message take one each. Together they may outlast the catching up.
     fn first_tunnel_us(&self, request: &Request, paths: &Paths<'_>, leader: usize) -> u64 {
         let Request { member, began_us, .. } = *request;
         let is_relayed = self.timing.relays_calls && !self.has_run(member, began_us, began_us);
-        if is_relayed { 6 * paths.delay_us(|it| it.joins(member, leader)) } else { 0 }
+        if is_relayed { 10 * paths.delay_us(|it| it.joins(member, leader)) } else { 0 }
     }
 
     /// Returns whether the request is a write that its member cannot safely resend.
@@ -512,6 +512,11 @@ impl TimeChecker {
         from_us: u64,
         until_us: u64,
     ) -> Result<u64, Violation> {
+        // A leader that was still catching up when the request began can lead all the same.
+        let leader = self.leader_during(request.group, from_us, until_us);
+        let absences = leader.into_iter().flat_map(|it| self.absences(it, from_us, until_us));
+        let returns_us = absences.map(|it| it.until_us).filter(|at_us| *at_us < until_us);
+        let from_us = returns_us.fold(from_us, u64::max);
         let paths = self.paths(Standard::BestQuorum, from_us, until_us);
 
         let is_only_crash_loop = paths.faults.iter().all(|it| it.fault == Fault::CrashLoop);

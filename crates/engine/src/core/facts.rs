@@ -125,7 +125,12 @@ impl Facts {
 
     /// Returns whether writes must wait for a checkpoint, or for the WAL.
     pub fn is_disk_behind(&self) -> bool {
-        self.pressure.unsaved_bytes >= self.unsaved_bytes_max() || self.is_wal_behind()
+        self.is_store_behind() || self.is_wal_behind()
+    }
+
+    /// Returns whether the writes that wait for a checkpoint take all the memory that they may.
+    pub fn is_store_behind(&self) -> bool {
+        self.pressure.unsaved_bytes >= self.unsaved_bytes_max()
     }
 
     /// Returns whether the entries that wait for the WAL take all the memory that they may.

@@ -65,6 +65,8 @@ pub struct Health {
     /// Since when a disk has kept all clients' writes from being proposed. The log can advance meanwhile,
     /// with the members' own entries.
     held_since_ms: Option<u64>,
+    /// Since when a slow store has left no memory for more writes.
+    store_behind_since_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -233,6 +235,7 @@ impl Health {
         for disk in self.stalls.tick(facts) {
             out.report(Event::DiskStalled(disk));
         }
+        self.time_store_backlog(facts);
 
         // Until then, a peer may be silent only because its release is too old.
         if facts.cluster.version >= ClusterVersion::V5 {
@@ -357,6 +360,21 @@ impl Health {
         } else if self.waiting.is_none_or(|(earlier, _)| earlier != reached) {
             self.waiting = Some((reached, facts.now_ms));
         }
+    }
+
+    /// A checkpoint has many operations, so a store can hold up writes for seconds although none of them
+    /// reaches the threshold. That counts as a wait, unless they are so fast that the load is the cause.
+    fn time_store_backlog(&mut self, facts: &Facts) {
+        let slow_ms = facts.config.scaled_ms(Resource::Wal.threshold_ms());
+        if !facts.is_store_behind() || self.store.delays(facts).worst_ms < slow_ms {
+            self.store_behind_since_ms = None;
+            return;
+        }
+
+        // With a longer wait, the store would seem to hang, or to be slower than an equal one.
+        let since_ms = *self.store_behind_since_ms.get_or_insert(facts.now_ms);
+        let waited_ms = (facts.now_ms - since_ms).min(facts.election_ms() / 2);
+        self.on_delay(facts, Resource::Store, waited_ms);
     }
 
     /// Only a disk that is worse than another voter's counts. Otherwise the load is too high for all.

@@ -233,6 +233,20 @@ fn a_slow_disk_blocks_its_member_only_once_memory_runs_short_and_another_voter_i
 }
 
 #[test]
+fn a_slightly_slow_store_impairs_its_member_once_it_holds_up_writes() {
+    for (operation_ms, expected) in [(200, Some(Resource::Store)), (5, None)] {
+        let reports = [healthy(TWO), healthy(THREE)];
+        let mut member = Member::new();
+        member.run(5_000, (Resource::Store, operation_ms), &reports);
+        assert_eq!(member.health.impairment(), None);
+
+        member.facts.pressure.unsaved_bytes = 2 * member.facts.config.tail_bytes;
+        member.run(4_000, (Resource::Store, operation_ms), &reports);
+        assert_eq!(member.health.impairment(), expected);
+    }
+}
+
+#[test]
 fn a_hung_disk_blocks_its_member_and_only_a_hung_wal_takes_it_out_of_the_quorum() {
     for (disk, is_unsynced) in [(Resource::Store, false), (Resource::Wal, true)] {
         let reports = [healthy(TWO), healthy(THREE)];
